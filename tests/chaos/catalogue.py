@@ -26,7 +26,11 @@ from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation.failure_catalogue import REASONS_MAX, ROWS, Marks
 
 TESTS = Path(__file__).resolve().parents[1]
-SAGAS = ("actors.orders:place_order", "actors.orders:return_items", "simulation.trips:book_trip")
+SAGAS = (
+    "raytx.actors.shop:place_order",
+    "raytx.actors.shop:return_items",
+    "simulation.trips:book_trip",
+)
 # The maximum number of sources shown for each row.
 SHOWN_MAX = 2
 # Maps the counters in a chaos report to catalogue rows.

@@ -135,7 +135,7 @@ def letters(data: Path, out: Path) -> None:
 def shop(data: Path, out: Path, rate: int, seconds: int) -> None:
     """Show a service that is stopped under load."""
     with (
-        connect(data, app="actors.orders:app", settings=QUICK) as client,
+        connect(data, app="raytx.actors.shop:app", settings=QUICK) as client,
         running_console(data) as url,
         _load(data, rate, seconds),
         running_browser() as browser,

@@ -18,7 +18,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from signals import send_signal
 
-APP = "actors.orders:app"
+APP = "raytx.actors.shop:app"
 STOCK = 1_000_000
 CREDIT = 1_000_000_000
 # An account with 10 pounds

@@ -47,7 +47,7 @@ def directory(tmp_path_factory):
 
 
 def test_failures_are_grouped_by_cause_with_bugs_first(directory):
-    groups = Queries(directory, "actors.orders:app").failures()
+    groups = Queries(directory, "raytx.actors.shop:app").failures()
     assert [(group.cause.kind, group.transactions, group.may_have_more) for group in groups] == [
         ("bug", 2, False),
         ("outage", 1, False),

@@ -75,7 +75,9 @@ def test_a_stock_share_funds_the_accounts_with_that_fraction_of_their_payments()
 
 
 def test_a_custom_saga_uses_its_example_after_the_apps_opening_transactions():
-    found = prepare(plan(app="actors.bank:app", workload="actors.bank:transfer", orders=5)).workload
+    found = prepare(
+        plan(app="raytx.actors.bank:app", workload="raytx.actors.bank:transfer", orders=5)
+    ).workload
     placed = works(found, 6)
     assert placed[5] is None
     assert [work.input["transfer_id"] for work in placed[:5]] == [f"transfer-{n}" for n in range(5)]
@@ -123,15 +125,15 @@ def test_an_opening_that_does_not_commit_ends_the_run():
         ("hot", None, SHOP),
         ("bank", None, "raytx.actors.bank:app"),
         ("bank", "x:y", "x:y"),
-        ("actors.orders:place_order", None, SHOP),
-        ("actors.bank:transfer_back", None, "raytx.actors.bank:app"),
+        ("raytx.actors.shop:place_order", None, SHOP),
+        ("raytx.actors.bank:transfer_back", None, "raytx.actors.bank:app"),
     ],
 )
 def test_the_workload_determines_the_default_app(workload, app, found, tmp_path):
     assert app_for(workload, tmp_path / "none", app) == found
 
 
-@pytest.mark.parametrize("workload", ["no.such:saga", "actors.bank:NORTH"])
+@pytest.mark.parametrize("workload", ["no.such:saga", "raytx.actors.bank:NORTH"])
 def test_an_unknown_saga_is_refused(workload, tmp_path):
     with pytest.raises(DefiniteError, match="E_CONFIG"):
         app_for(workload, tmp_path, None)
@@ -139,7 +141,8 @@ def test_an_unknown_saga_is_refused(workload, tmp_path):
 
 def test_a_saga_without_an_example_is_refused(tmp_path, monkeypatch):
     (tmp_path / "plain_trip.py").write_text(
-        "from raytx.actors.bank import NORTH, Transfer\nfrom raytx.actors.bank.accounts import Accounts\n"
+        "from raytx.actors.bank import NORTH, Transfer\n"
+        "from raytx.actors.bank.accounts import Accounts\n"
         "from raytx import App, Saga, Step\n"
         "trip = Saga(name='trip', input=Transfer, "
         "steps=[Step(name='withdraw', service=NORTH, request=lambda c: {},"
@@ -272,7 +275,9 @@ def test_processes_place_different_orders_at_the_same_shop(workload, skus):
 
 
 def test_samples_are_distributed_round_robin_among_the_processes():
-    whole = plan(app="actors.bank:app", workload="actors.bank:transfer", orders=4, processes=2)
+    whole = plan(
+        app="raytx.actors.bank:app", workload="raytx.actors.bank:transfer", orders=4, processes=2
+    )
     ids = [
         work.input["transfer_id"]
         for index in range(2)
@@ -284,7 +289,11 @@ def test_samples_are_distributed_round_robin_among_the_processes():
 def test_processes_place_no_sample_twice_regardless_of_the_logs_contents(tmp_path):
     shop = Shop(tmp_path, bank)
     whole = plan(
-        data=tmp_path, app="actors.bank:app", workload="actors.bank:transfer", orders=9, processes=4
+        data=tmp_path,
+        app="raytx.actors.bank:app",
+        workload="raytx.actors.bank:transfer",
+        orders=9,
+        processes=4,
     )
     whole = replace(whole, first_sample=take_samples(tmp_path, whole.samples_max))
     ids = []

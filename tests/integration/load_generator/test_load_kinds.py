@@ -73,12 +73,12 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
 def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples(head, tmp_path):
     arrivals = tmp_path / "arrivals.csv"
     arrivals.write_text("second,count\n0,40\n1,80\n")
-    own = ("--workload", "actors.orders:place_order", "--data", tmp_path / "data")
-    with running(tmp_path / "data", "actors.orders:app"):
+    own = ("--workload", "raytx.actors.shop:place_order", "--data", tmp_path / "data")
+    with running(tmp_path / "data", "raytx.actors.shop:app"):
         first = loaded(*own, "--arrivals", arrivals, "--duration", 1)
     assert first.orders == 120
     assert first.audit["by_saga"]["open_books"]["committed"] == 1
-    with running(tmp_path / "data", "actors.orders:app"):
+    with running(tmp_path / "data", "raytx.actors.shop:app"):
         second = loaded(*own, "--orders", 64)
     assert second.orders == 64
     assert second.audit["by_saga"]["open_books"]["committed"] == 1
@@ -90,7 +90,11 @@ def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples
 @pytest.mark.slow
 def test_a_driver_process_that_fails_ends_the_run_with_its_error(tmp_path):
     plan = LoadPlan(
-        data=tmp_path / "nobody", app="actors.bank:app", workload="bank", orders=4, processes=2
+        data=tmp_path / "nobody",
+        app="raytx.actors.bank:app",
+        workload="bank",
+        orders=4,
+        processes=2,
     )
     with (
         pytest.raises(RaytxError, match="driver-0"),

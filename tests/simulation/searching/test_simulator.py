@@ -187,7 +187,7 @@ def test_the_command_prints_a_summary_of_its_runs() -> None:
 
 
 def test_the_command_accepts_more_workers_than_jobs() -> None:
-    plan = CheckPlan("actors.orders:place_order", seeds=2, parts=("simulator",), workers=2)
+    plan = CheckPlan("raytx.actors.shop:place_order", seeds=2, parts=("simulator",), workers=2)
     assert len(run_all(plan).explored["place_order"].traces) == 2
 
 

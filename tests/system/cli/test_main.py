@@ -31,7 +31,7 @@ BOOKS = {"stock": [{"sku": "A1", "quantity": 10}], "accounts": []}
 @pytest.fixture
 def run():
     runner = CliRunner()
-    commands = build_cli("actors.orders:app")
+    commands = build_cli("raytx.actors.shop:app")
     return lambda *arguments, **more: runner.invoke(
         commands, [str(one) for one in arguments], **more
     )

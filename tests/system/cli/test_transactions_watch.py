@@ -52,7 +52,7 @@ def log(tmp_path: Path) -> Iterator[Log]:
 @pytest.fixture
 def run(tmp_path: Path):
     runner = CliRunner()
-    commands = build_cli("actors.orders:app")
+    commands = build_cli("raytx.actors.shop:app")
     return lambda *arguments: runner.invoke(
         commands, ["watch", *arguments, "--data", str(tmp_path / "data")]
     )

@@ -32,7 +32,7 @@ def run(data, monkeypatch):
     SERVED.clear()
     monkeypatch.setattr(web, "_run_console", keep)
     runner = CliRunner()
-    commands = build_cli("actors.orders:app")
+    commands = build_cli("raytx.actors.shop:app")
     return lambda *arguments, to=data: runner.invoke(
         commands, ["console", "--data", str(to), "--port", "0", *arguments]
     )
@@ -44,7 +44,7 @@ def test_on_loopback_there_is_no_login(run):
     host, port = SERVED["address"]
     assert host == "127.0.0.1"
     assert f"http://127.0.0.1:{port}/" in result.stdout
-    assert SERVED["app"] == "actors.orders:app"
+    assert SERVED["app"] == "raytx.actors.shop:app"
     assert SERVED["access"].token is None
     assert not SERVED["access"].is_host("192.0.2.7")
     assert "token" not in result.stdout

@@ -47,7 +47,7 @@ def run(data, monkeypatch):  # noqa: F811
         )
         monkeypatch.setattr(web, "gc", SimpleNamespace(collect=int, freeze=int))
         result = CliRunner(env={"RAYTX_TOKEN": None, "RAYTX_WEBHOOK_SECRET": None}).invoke(
-            build_cli("actors.orders:app"),
+            build_cli("raytx.actors.shop:app"),
             ["serve", "--data", str(data), "--port", "0", *arguments],
             env=environment,
         )
@@ -61,7 +61,7 @@ def test_loopback_needs_no_token_by_default(run, data):  # noqa: F811
     assert result.exit_code == 0, result.stderr
     assert "http://127.0.0.1:" in result.stdout
     assert served["directory"] == data
-    assert served["app"] == "actors.orders:app"
+    assert served["app"] == "raytx.actors.shop:app"
     assert served["token"] is None
     assert served["webhooks"] == {}
 

@@ -88,7 +88,7 @@ def last_record(data: Path) -> DeploymentRecord:
     [
         ("nothing", [APP] * 2),
         ("nothing", [APP] * 4),
-        ("nothing", [APP, "actors.orders:app"]),
+        ("nothing", [APP, "raytx.actors.shop:app"]),
         ("stopped", [None] * 3),
         ("killed", [APP, None]),
     ],

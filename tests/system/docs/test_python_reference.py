@@ -18,7 +18,7 @@ import raytx.serve
 import raytx.testing
 import raytx_web
 from manual import ROOT, blocks
-from raytx import RetryPolicy, Step, orchestrator
+from raytx import RetryPolicy, Step
 from raytx.actors import service
 
 pytestmark = pytest.mark.xdist_group("site")
@@ -132,7 +132,7 @@ def test_the_markdown_matches_the_docstrings() -> None:
 
 def test_every_public_name_has_a_section(sections: dict[str, set[str]]) -> None:
     assert sections.keys() == PUBLIC.keys()
-    exported = set(orchestrator.__all__) | (set(service.__all__) - {"Operation"})
+    exported = set(service.__all__) - {"Operation"}
     assert exported <= set(raytx.__all__)
 
 

@@ -86,7 +86,9 @@ class Run:
 
     def load(self, **values):
         return run_load(
-            LoadPlan(**{"data": self.path, "app": "actors.orders:app", "concurrency": 2, **values}),
+            LoadPlan(
+                **{"data": self.path, "app": "raytx.actors.shop:app", "concurrency": 2, **values}
+            ),
             self.console,
         )
 
@@ -110,7 +112,7 @@ def test_a_run_places_the_requested_orders_and_is_checked(run):
 
 
 def test_the_next_run_uses_new_samples_even_if_most_earlier_samples_were_refused(run):
-    own = {"workload": "actors.orders:place_order", "orders": 40}
+    own = {"workload": "raytx.actors.shop:place_order", "orders": 40}
     run.at = dict.fromkeys(range(9, 41), raises(DefiniteError("E_TOO_LARGE", "refused")))
     assert run.load(**own).to_json()["rejected"] == 32
     placed = set(run.order_ids)

@@ -20,7 +20,7 @@ PARKED = make_id(NOW_MS + 1, 7, 1, 2)
 
 
 def run(*arguments: object) -> Any:
-    return CliRunner().invoke(build_cli("actors.orders:app"), [str(one) for one in arguments])
+    return CliRunner().invoke(build_cli("raytx.actors.shop:app"), [str(one) for one in arguments])
 
 
 class OperatorClient:

@@ -17,7 +17,7 @@ HEADER = "InvoiceNo,StockCode,Quantity,UnitPrice,CustomerID\n"
 
 
 def plan(**values) -> LoadPlan:
-    return LoadPlan(**{"data": Path("data"), "app": "actors.orders:app", **values})
+    return LoadPlan(**{"data": Path("data"), "app": "raytx.actors.shop:app", **values})
 
 
 def test_faults_are_grouped_by_service_and_integers_stay_integers():

@@ -55,7 +55,7 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(*arguments: str) -> Any:
-    return CliRunner().invoke(build_cli("actors.orders:app"), ["query", *arguments])
+    return CliRunner().invoke(build_cli("raytx.actors.shop:app"), ["query", *arguments])
 
 
 def test_the_answer_is_printed_as_json_without_secrets() -> None:

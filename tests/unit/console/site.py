@@ -174,7 +174,7 @@ class ConsoleSite:
     portal: BlockingPortal | None = None
 
     def __init__(
-        self, directory: DataDirectory, access: Access, app: str = "actors.orders:app"
+        self, directory: DataDirectory, access: Access, app: str = "raytx.actors.shop:app"
     ) -> None:
         self.link = FakeConnection()
         self.access = access

@@ -44,7 +44,7 @@ def run(tmp_path, monkeypatch):
 
 
 def test_show_has_the_attempts_and_the_error(run) -> None:
-    words = ("show", transaction_id(0), "--app", "actors.orders:app")
+    words = ("show", transaction_id(0), "--app", "raytx.actors.shop:app")
     assert f"failing: step pay at payment failed in attempt 14: {CAUSE}" in run(*words)
     shown = json.loads(run(*words, "--json"))
     assert [(one["step"], one["attempts"]) for one in shown["failing"]] == [("pay", 14)]
@@ -58,5 +58,5 @@ def test_the_list_has_the_error(run) -> None:
 def test_show_marks_a_transaction_that_was_open_at_a_restore(run, monkeypatch) -> None:
     loss = Loss(BEGAN_MS + 9_000, BEGAN_MS + 5_000, turns=0, decisions=0, is_counted=False)
     monkeypatch.setattr(DataDirectory, "losses", lambda _: [loss])
-    shown = [run("show", transaction_id(one), "--app", "actors.orders:app") for one in (0, 1)]
+    shown = [run("show", transaction_id(one), "--app", "raytx.actors.shop:app") for one in (0, 1)]
     assert ["a failover or restore at" in text for text in shown] == [True, False]

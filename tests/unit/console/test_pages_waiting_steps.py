@@ -78,7 +78,14 @@ def test_the_backlog_lists_waiting_steps_without_treating_them_as_faults(directo
 
 
 def test_show_prints_the_reason_and_start_of_a_wait(directory):
-    words = ["show", transaction_id(0), "--data", str(directory.path), "--app", "actors.orders:app"]
+    words = [
+        "show",
+        transaction_id(0),
+        "--data",
+        str(directory.path),
+        "--app",
+        "raytx.actors.shop:app",
+    ]
     shown = json.loads(CliRunner().invoke(cli, [*words, "--json"]).stdout)
     assert shown["waiting"] == [{"step": "receive", "reason": REASON, "since_ms": SINCE_MS}]
     assert "waiting: step receive since 20" in CliRunner().invoke(cli, words).stdout
