@@ -51,7 +51,7 @@ class RayActors:
         return scrape_nodes(timeout_s)
 
     def warm_up(self, folder: ReplicaFolder, progress: Callable[[str], None]) -> DeploymentRecord:
-        app, definitions, warnings, _ = self._opening
+        app, definitions, warnings = self._opening
         progress("starting Ray")
         head = open_own_head(
             folder.token_path, self._record, app, progress, dashboard=self._has_dashboard
