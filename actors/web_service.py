@@ -64,8 +64,7 @@ class WebService(DatabaseService):
         redirects_mean_success: if True, a 302 or 303 counts as 2xx, as HTML forms and logins need.
             The handler gets that response, and should check its Location.
         connections_max: how many flows may use the web app at once; 16 by default. A flow that has
-            only read does not count while it is busy elsewhere, unless this is 1 in an app without
-            an edition.
+            only read does not count while it is busy elsewhere.
         workers: how many of raytx's processes run the handlers, as for a `DatabaseService`.
         frees_rows_in_outages: as for a `DatabaseService`.
         lock_timeout_ms: how long the web app may wait for a lock before raytx runs the flow's steps

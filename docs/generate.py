@@ -18,7 +18,7 @@ from raytx.actors.runtime.steps.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.admin.timeline.rule_texts import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender
-from raytx.hazards.rules import ALWAYS_REFUSED, HAZARDS
+from raytx.hazards.rules import HAZARDS
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -214,17 +214,12 @@ def rules_table() -> str:
 
 
 def hazards_table() -> str:
-    """Every hazard, with the first edition that refuses it."""
+    """Every hazard, and whether it is an error or a warning."""
     rows = [
-        (
-            f"`{hazard}`",
-            "always" if hazard in ALWAYS_REFUSED else str(entry.edition or "never"),
-            entry.mistake,
-            entry.remedy,
-        )
+        (f"`{hazard}`", entry.severity.value, entry.mistake, entry.remedy)
         for hazard, entry in HAZARDS.items()
     ]
-    return _table(("Name", "Refused from", "Mistake", "Remedy"), rows)
+    return _table(("Name", "Severity", "Mistake", "Remedy"), rows)
 
 
 def metrics_table() -> str:

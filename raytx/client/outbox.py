@@ -92,7 +92,7 @@ class Outbox:
                     self.failed(name, error)
 
     def take_error_or_refusal(self, rules: HazardRules) -> RaytxError | None:
-        """Like `take_error`, but an edition makes an error of an unread refusal too."""
+        """Like `take_error`, but an unread refusal is an error too, unless the app allows it."""
         unread = {
             name: why for name, why in self._refusals.copy().items() if why[0] not in _LOST_RACES
         }

@@ -1,1 +1,1 @@
-"""What each edition refuses. Like `lending`, this folder is part of `raytx-web` too."""
+"""The mistakes that raytx refuses. Like `lending`, this folder is part of `raytx-web` too."""

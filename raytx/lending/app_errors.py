@@ -24,7 +24,7 @@ class UnsupportedCodeError(ProgrammingError):
 
 
 class HazardError(UnsupportedCodeError):
-    """The app's edition refuses a hazard. `ending` says how to allow it."""
+    """The app's code has met a hazard that it does not allow. `ending` says how to allow it."""
 
     ending = ""
 

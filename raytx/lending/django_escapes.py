@@ -75,7 +75,7 @@ def watch_other_connections() -> None:
 
 
 def _check(loan: Loan, alias: str, text: str) -> bool:
-    """Refuse a write or warn of it, and return whether a read must be checked too."""
+    """Judge a write, and return whether a read must be checked too."""
     effects = loan.effects_of(text)
     is_confined = loan.lender.confines_handler
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
@@ -98,7 +98,7 @@ def _check(loan: Loan, alias: str, text: str) -> bool:
 
 
 def _must_stay_inside(loan: Loan) -> bool:
-    """Services of release 0.4.0 may write in a thread or on a second connection on purpose."""
+    """A service may allow a write that it starts on purpose, but not one that Django has moved."""
     return loan.lender.confines_handler or (loan.owns_threads and _is_asynchronous_orm(loan))
 
 

@@ -92,7 +92,7 @@ def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) ->
         if commits or getattr(connection.connection, "autocommit", False) is True:
             _report(loan, connection)
         elif connection._is_autocommit_isolation():  # noqa: SLF001 - drivers differ in how they show it
-            # Earlier releases have not noticed this, so only an edition refuses it.
+            # Some drivers, such as SQLite's, do not show this mode on their connections.
             advice = _FOR_REQUEST if loan.lender.confines_handler else _FOR_NAMED
             loan.meet(Hazard.OUTSIDE_WRITE, f"{_ESCAPED}: {advice}")
         _WRITERS.add(connection)
@@ -164,7 +164,7 @@ def _has_written(connection: Any) -> bool:
 def _report(loan: Loan, connection: Any) -> None:
     is_confined = loan.lender.confines_handler
     is_named = getattr(loan.link, "is_named", False)
-    # No app can allow these, because they were refused before there were editions.
+    # No app can allow these, because it has named the engine through which it means to write.
     is_refused = not loan.has_ended if is_confined else is_named and LOAN.get() is loan
     is_strict = loan.lender.rules.refuses(Hazard.OUTSIDE_WRITE) and not loan.has_ended
     if is_refused or is_strict or loan.is_abandoned:

@@ -32,7 +32,7 @@ class Lender:
             transaction.
         separates_settings: whether each borrower has PostgreSQL settings of its own.
         settings_outlast_commits: whether a SET LOCAL on the handler's `db` lasts until the handler
-            returns. With None it does not, and a statement that may rely on it causes a warning.
+            returns. With None it does not, and a statement that may rely on it is a hazard.
         overlaps_writers: whether idle writers give up their turns when many tasks are waiting.
             The lender must run the handler again without this policy if it then fails.
         keeps_locks: whether advisory locks, and the row locks of a borrower that has not written,
@@ -40,14 +40,13 @@ class Lender:
         holds_callbacks: whether the lender calls `Loan.callbacks` after the flow's commit.
         rolls_back_failed_commits: whether committing a failed transaction rolls it back, as in
             PostgreSQL, instead of raising.
-        refuses_late_locks: whether a LOCK TABLE after the snapshot fails the handler, whatever
-            the `rules` say.
         confines_handler: whether all of a handler's threads and connections must stay within the
-            transaction. Services of release 0.4.0 may write outside it on purpose.
+            transaction. Otherwise, the app may allow `outside_write`, and a thread that outlives
+            its handler counts as the service's own background work.
         checks_reads: whether to look for queries on other connections that miss the flow's writes.
         judge_outside: replaces the checks of a statement that an ORM is about to send on another
             connection. It gets the loan, the ORM's name for the server, the database and the text.
-        rules: the hazards that fail the handler, and those that cause no warning.
+        rules: the hazards that the app allows.
     """
 
     locate: Callable[[traceback.StackSummary], str]
@@ -62,7 +61,6 @@ class Lender:
     keeps_locks: bool = True
     holds_callbacks: bool = True
     rolls_back_failed_commits: bool = False
-    refuses_late_locks: bool = False
     confines_handler: bool = False
     checks_reads: bool = True
     judge_outside: Callable[..., None] | None = None

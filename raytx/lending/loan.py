@@ -138,7 +138,7 @@ class Loan:
 
     @property
     def mentions(self) -> bool:
-        """Whether this thread's callbacks are held. Any release of raytx-web asks by this name."""
+        """Whether this thread's callbacks are held. raytx-web asks raytx's loans by this name."""
         return self.lender.holds_callbacks and (self.owns_threads or LOAN.get() is self)
 
     @property
@@ -201,7 +201,10 @@ class Loan:
         raise error
 
     def meet(self, hazard: Hazard, text: str, stack: traceback.StackSummary | None = None) -> None:
-        """Fail the step or warn, as the app's rules say. `stack` leads to the app's line."""
+        """Fail the step, unless the app allows the hazard. `stack` leads to the app's line.
+
+        Once the handler has returned, it is too late to fail, so this only warns.
+        """
         rules = self.lender.rules
         if rules.refuses(hazard) and not self.has_ended:
             error = HazardError(text, stack)
@@ -336,10 +339,7 @@ class Loan:
         comes_first = Effect.LOCKS_OUT_WRITERS in effects and not borrower.has_snapshot
         if comes_first and not (self.is_query or self.isolation.startswith("read ")):
             advice = self.lender.isolation_advice.format("READ COMMITTED")
-            message = _LATE_LOCK.format(self.isolation.upper(), advice)
-            if self.lender.refuses_late_locks:
-                self.refuse(message)
-            self.meet(Hazard.LATE_LOCK, message)
+            self.meet(Hazard.LATE_LOCK, _LATE_LOCK.format(self.isolation.upper(), advice))
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
         borrower.has_locked |= Effect.LOCKS in effects

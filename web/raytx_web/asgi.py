@@ -15,7 +15,7 @@ from typing import Any, Final
 from .blocked_loop import BLOCKED, LoopPause, SharedLoop
 from .database import Database
 from .envelope import PATH, Answer, Envelope, Outcome, Request, Response
-from .hazards.rules import Hazard, tagged
+from .hazards.rules import Hazard
 from .inner_requests import AsgiApp, Budget, Message, Receive, Send, call_asgi
 from .lending.concurrency.app_tasks import lineage, plain_task, task_with_threads
 from .lending.concurrency.greenlets import is_on
@@ -76,7 +76,6 @@ class AsgiEndpoint:
             whole.middleware_stack = self._front = _Front(whole.middleware_stack, self._route)
         elif self._whole_app is None and (names := self._outer_names(whole)):
             self._skipped = SKIPPED.format(", ".join(names))
-            self._participant.warn(tagged(Hazard.SKIPPED_MIDDLEWARE, self._skipped))
 
     async def _route(self, app: AsgiApp, scope: Message, receive: Receive, send: Send) -> None:
         if _is_envelope(scope):

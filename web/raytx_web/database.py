@@ -66,7 +66,6 @@ class Connection(LentSession):
             settings_outlast_commits=False,
             overlaps_writers=False,
             rolls_back_failed_commits=True,
-            refuses_late_locks=True,
             confines_handler=True,
         )
         link = database.open(loop)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
 
-from .hazards.rules import OF_MIDDLEWARE, HazardRules
+from .hazards.rules import DEFAULT_RULES, OF_MIDDLEWARE, HazardRules
 
 # Requests travel in envelopes to this path, so a replica that lacks the middleware answers 404 and
 # runs nothing.
@@ -165,7 +165,7 @@ class Envelope:
     requests: Sequence[Request]
     open: Open | None = None
     kept: int = 0
-    rules: HazardRules = HazardRules(frozenset(OF_MIDDLEWARE))
+    rules: HazardRules = DEFAULT_RULES
     lists_effects: bool = False
 
 
@@ -273,9 +273,7 @@ def parse(body: bytes) -> Envelope:
         open=None if fields.get("open") is None else _open(_typed(fields["open"], dict, "open")),
         kept=kept,
         rules=HazardRules(
-            frozenset(OF_MIDDLEWARE) - _names(fields, "allows"),
-            _names(fields, "allows"),
-            _typed(fields.get("service", ""), str, "service"),
+            _names(fields, "allows"), _typed(fields.get("service", ""), str, "service")
         ),
         lists_effects=fields.get("lists_effects") is True,
     )

@@ -106,10 +106,6 @@ class Participant:
             return self._reported(answer, server).as_response(envelope.claim)
         return self._reported(answer, server).as_event(server.claim)
 
-    def warn(self, text: str) -> None:
-        """Log a warning, and repeat it in every answer. This is safe on the event loop."""
-        self._connections.warnings.add(text)
-
     def close(self) -> None:
         self._decisions.wait()
         self._connections.close()

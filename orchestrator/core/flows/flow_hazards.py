@@ -1,6 +1,6 @@
-"""Applies an app's edition to the hazards of a flow's function.
+"""Refuses the hazards of a flow's function, unless the app allows them.
 
-Only the driver asks, and nothing is stored, so a sleeper replays alike under any edition.
+Only the driver asks, and nothing is stored, so a sleeper replays alike whatever the app allows.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class FlowHazards:
         return fault_of_refusal(cast("Flow", txn.saga), self._rules_of(txn))
 
     def note_returned_not_yet(self, txn: Transaction) -> None:
-        """Warn once. No released edition refuses this."""
+        """Warn once. The flow still commits."""
         name = txn.begun.saga
         latest = self._counts.returned_not_yet
         if name not in latest:

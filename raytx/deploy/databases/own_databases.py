@@ -1,7 +1,7 @@
 """Opens the databases of a deployment's `DatabaseService`s, whether or not it is running.
 
 The check that a copy's original is no longer connected can miss a deployment that is stopped or
-frozen, or that runs release 0.3.0.
+frozen.
 """
 
 # ruff: noqa: PLC0415 - psycopg is an extra

@@ -13,7 +13,7 @@ CHECK_SETTINGS: Final = "check the database settings of service"
 
 
 def setting_warnings(app: App) -> list[str]:
-    """No released edition refuses these, so they only share the hazard's name in `allow`."""
+    """These never fail a deploy, and only share the name `ignored_setting` in `allow`."""
     found = []
     for name, service in app.databases.items():
         rules = rules_of(app, name)

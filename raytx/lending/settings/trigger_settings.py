@@ -9,8 +9,8 @@ unlogged, so a publication `FOR ALL TABLES` leaves it out. If the role can neith
 it, a flow that has written under different settings commits only if its triggers write nothing, and
 pass under all of those settings.
 
-Release 0.4.0 fired a step's triggers at the end of that step if it had changed a setting. They then
-miss the rows of later steps. A flow that would otherwise fail still runs that way, with a warning.
+A flow that would fail for lack of marks runs again, and then fires each step's triggers at the end
+of that step. Those triggers miss the rows of later steps, so the service warns.
 """
 
 # ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names

@@ -17,7 +17,6 @@ from raytx.actors.runtime.databases.mysql.errors import (
     Denied,
 )
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
-from raytx.actors.runtime.databases.port import Warn
 from raytx.hazards.rules import Hazard, HazardRules
 from raytx.lending.app_errors import HazardError
 
@@ -81,9 +80,8 @@ class RoutineCheck:
     only if the `Refusals` have.
     """
 
-    def __init__(self, link: MysqlLink, warn: Warn, rules: HazardRules) -> None:
+    def __init__(self, link: MysqlLink, rules: HazardRules) -> None:
         self._link = link
-        self._warn = warn
         self._rules = rules
         self._refusals = Refusals()
         self._boundaries = _Boundaries()

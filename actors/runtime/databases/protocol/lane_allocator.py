@@ -61,8 +61,8 @@ class LaneAllocator:
         """Make room for queued flows, if others are idle or too many wait for the same holder."""
         self.room.notice_shortages(self._core.now_ms)
         self.limit()
-        may_suspend = self._core.prepares_early
-        if may_suspend and any(entry.is_queued for entry in self._core.entries.values()):
+        entries = self._core.entries.values()
+        if self._core.prepares_early and any(entry.is_queued for entry in entries):
             for entry in filter(self._may_suspend, self.by_lane.values()):
                 self._suspend(entry)
         for entry in self.queue.crowds.surplus(self._core.entries.values(), self._core.now_ms):

@@ -101,7 +101,7 @@ class Prepare(msgspec.Struct, frozen=True):
 
 
 class Open(msgspec.Struct, frozen=True):
-    """Asks to wait for another envelope, which `key` encrypts. An old middleware ignores this."""
+    """Asks to wait for another envelope, which `key` encrypts. A middleware may ignore this."""
 
     key: str
     timeout_ms: int
@@ -135,12 +135,11 @@ def is_success(status: int, *, redirects_succeed: bool) -> bool:
 
 def options_of(service: Any, rules: HazardRules) -> dict[str, Any]:
     """Return the fields that all of a service's envelopes have."""
-    refuses: list[str] = [one for one in OF_MIDDLEWARE if rules.refuses(one)]
     return {
         "redirects_succeed": service.redirects_mean_success,
-        "refuses": refuses,
+        "refuses": [one for one in OF_MIDDLEWARE if rules.refuses(one)],
         "allows": sorted(rules.allowed),
-        "service": rules.owner if refuses else "",
+        "service": rules.owner,
     }
 
 

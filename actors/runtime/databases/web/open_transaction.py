@@ -44,7 +44,7 @@ NO_WORKER: Final = (
     "the app has no free worker: give it more workers or threads, or lower connections_max"
 )
 OLD_MIDDLEWARE: Final = (
-    "the app's middleware is too old for `stays_open`: upgrade raytx-web to 0.6.0 on every replica"
+    "the app's middleware does not support `stays_open`: use the current raytx-web on every replica"
 )
 # Proxies cut a response that has been silent for some time, which is rarely less than 10 s.
 HEARTBEAT_MS: Final = 4_000

@@ -105,7 +105,7 @@ class WebSession(LaneSession):
         rules: HazardRules = DEFAULT_RULES,
     ) -> None:
         self._warn = warn
-        self._hazards = WebHazards(rules, warn)
+        self._hazards = WebHazards(rules)
         self._watch = HandlerWatch(rules, warn)
         self._options = options_of(service, rules)
         self.connection = connection

@@ -156,7 +156,7 @@ def _of_middleware(probe: Probe, prefix: str) -> list[Mistake]:
 
 
 def _of_features(rules: HazardRules, envelope: WebEnvelope, reply: WebReply) -> list[Mistake]:
-    """Find what the app's edition or the service's attributes would refuse in every request."""
+    """Find what the app's rules or the service's attributes would refuse in every request."""
     if rules.refuses(Hazard.OLD_MIDDLEWARE) and (problem := old_middleware(rules, reply)):
         return [_mistake(rules.refusal(Hazard.OLD_MIDDLEWARE, problem))]
     if envelope.redirects_succeed and REDIRECTS not in reply.knows:

@@ -1,6 +1,5 @@
-"""Applies an app's edition to the requests of one `WebService` session."""
+"""Refuses the hazards in the requests of one `WebService` session."""
 
-from collections.abc import Callable
 from typing import Final
 
 from raytx.actors.runtime.databases.web.envelope import (
@@ -16,7 +15,7 @@ from raytx.lending.app_errors import whole_stack
 from raytx.orchestrator.app_code.user_code import app_line
 
 NO_REDIRECTS: Final = (
-    "the app's middleware is too old for `redirects_mean_success`: upgrade raytx-web to 0.7.0 on "
+    "the app's middleware does not support `redirects_mean_success`: use the current raytx-web on "
     "every replica"
 )
 _KEYED: Final = (
@@ -30,11 +29,10 @@ _CAUGHT: Final = (
 
 
 class WebHazards:
-    """Its checks raise `StepFailedError`, or else warn."""
+    """Its checks raise `StepFailedError`, unless the app allows the hazard."""
 
-    def __init__(self, rules: HazardRules, warn: Callable[[str], None] | None) -> None:
+    def __init__(self, rules: HazardRules) -> None:
         self._rules = rules
-        self._warn = warn
         # Describes a redirect that has rolled back some writes of the running step.
         self._redirect = ""
 
@@ -45,7 +43,7 @@ class WebHazards:
         """Raytx does not replace the key, because that would defeat the app's own use of it."""
         names = (name.lower() for one in requests if one.writes for name, _ in one.headers)
         hazard = Hazard.IDEMPOTENCY_KEY
-        if hazard not in self._rules.allowed and any(n.endswith("idempotency-key") for n in names):
+        if self._rules.refuses(hazard) and any(name.endswith("idempotency-key") for name in names):
             self._meet(hazard, _KEYED.format(app_line(whole_stack())))
 
     def check_reply(self, envelope: WebEnvelope, reply: WebReply) -> None:
@@ -72,11 +70,11 @@ class WebHazards:
 
 
 def old_middleware(rules: HazardRules, reply: WebReply) -> str:
-    """Describe a middleware that would ignore a part of the edition."""
-    missing = [one for one in OF_MIDDLEWARE if one not in reply.knows and one not in rules.allowed]
+    """Describe a middleware that would miss a hazard that the app does not allow."""
+    missing = [one for one in OF_MIDDLEWARE if rules.refuses(one) and one not in reply.knows]
     if not missing:
         return ""
     return (
-        f"the app's middleware cannot detect {', '.join(missing)}: upgrade raytx-web to 0.7.0 on "
+        f"the app's middleware cannot detect {', '.join(missing)}: use the current raytx-web on "
         "every replica"
     )
