@@ -1,9 +1,10 @@
-"""Reads the optional attributes of a `DatabaseService`.
+"""Checks and reads the optional attributes of a `DatabaseService`.
 
-A subclass may use the same names for purposes of its own, so a value of another form is left alone.
+`App` refuses a service with an invalid value. If the app allows `ignored_setting`, the attribute
+counts as unset.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from inspect import isfunction, signature
 from typing import Any, Final
@@ -24,14 +25,12 @@ def has_engine(service: Any) -> bool:
 
 def isolation_of(service: object) -> str:
     """Return `transaction_isolation` in lower case, or ""."""
-    given = getattr(service, "transaction_isolation", "")
-    level = str(getattr(given, "name", given)).lower().replace("_", " ")
-    return level if level in ISOLATION_LEVELS else ""
+    return _level_of(_setting(service, "transaction_isolation", ""))
 
 
 def settings_outlast_commits_of(service: object) -> bool | None:
-    given = getattr(service, "settings_outlast_commits", None)
-    return given if isinstance(given, bool) else None
+    outlast: bool | None = _setting(service, "settings_outlast_commits", None)
+    return outlast
 
 
 def has_chosen_connections(service: object) -> bool:
@@ -41,20 +40,18 @@ def has_chosen_connections(service: object) -> bool:
 
 
 def queries_max_of(service: object) -> int:
-    given = getattr(service, "queries_max", None)
-    return given if type(given) is int and given > 0 else QUERIES_MAX
+    return int(_setting(service, "queries_max", QUERIES_MAX))
 
 
 def workers_of(service: object) -> int:
-    """Return `workers`, or 1 if its value is unusable."""
-    return _read_workers(service)[0]
+    return int(_setting(service, "workers", 1))
 
 
 def refusal_for(service: object, error: BaseException) -> Refused | None:
     """Return the refusal that `refusals` has for the nearest class of an exception."""
-    codes = _refusals_of(service)
+    codes = _setting(service, "refusals", {})
     code = next((codes[kind] for kind in type(error).__mro__ if kind in codes), None)
-    if is_code(code):
+    if code is not None:
         return Refused(str.__str__(code), str(error))
     if isinstance(error, BaseExceptionGroup):
         found = [refusal_for(service, member) for member in error.exceptions]
@@ -63,27 +60,12 @@ def refusal_for(service: object, error: BaseException) -> Refused | None:
 
 
 def ignored_attributes(service: object) -> Iterator[str]:
-    """Describe the values that look like settings for raytx, but are not valid."""
-    level = getattr(service, "transaction_isolation", None)
-    if level and isinstance(level, str) and not isolation_of(service):
-        levels = ", ".join(ISOLATION_LEVELS[1:]).upper()
-        yield f"`transaction_isolation` is ignored, because {level!r} is not one of {levels}"
-    for kind, code in _refusals_of(service).items():
-        if isinstance(kind, type) and not is_code(code):
-            yield f"`refusals` ignores {kind.__name__}: give it a code such as 'SOLD_OUT'"
-    count = getattr(service, "queries_max", None)
-    if type(count) is int and count < 1:
-        yield "`queries_max` is ignored, because it must be at least 1"
-    if not isinstance(getattr(service, "settings_outlast_commits", None), bool | None):
-        yield "`settings_outlast_commits` is ignored, because it must be True or False"
-    for name in ("commits_last", "frees_rows_in_outages"):
-        if not isinstance(getattr(service, name, None), bool | None):
-            yield f"`{name}` is ignored, because it must be True or False"
+    """Describe the attributes whose values raytx cannot use."""
+    for name in _CHECKS:
+        if problem := _problem_with(service, name):
+            yield f"`{name}` is ignored, because {problem}"
     if isinstance(getattr(type(service), "rate_limit", None), RateLimit):
         yield "`rate_limit` is ignored, because it limits calls to providers: use connections_max"
-    _, problem = _read_workers(service)
-    if problem:
-        yield f"`workers` is ignored, because {problem}; rename it if it has another purpose"
 
 
 def value_of(given: Any) -> Any:
@@ -96,29 +78,71 @@ def value_of(given: Any) -> Any:
     return function() if is_plain and not signature(function).parameters else given()
 
 
-def _read_workers(service: Any) -> tuple[int, str]:
-    """Return the number of workers, and why the attribute is unusable, or ""."""
-    try:
-        given = getattr(service, "workers", None)
-    except Exception as error:  # noqa: BLE001 - a subclass's own property may raise anything
-        return 1, f"reading it raised {type(error).__name__}"
-    if given is None:
-        return 1, ""
-    if type(given) is not int:
-        return 1, f"its type is {type(given).__name__}, not int"
-    if not 1 <= given <= WORKERS_MAX:
-        return 1, f"{given} is not from 1 to {WORKERS_MAX}"
-    if given > service.connections_max:
-        return 1, f"{given} workers need a `connections_max` of at least {given}"
-    return given, ""
-
-
-def _refusals_of(service: object) -> Mapping[Any, Any]:
-    given = getattr(service, "refusals", None)
-    return given if isinstance(given, Mapping) else {}
-
-
 def is_code(code: object) -> bool:
     with suppress(ValueError):
         return isinstance(code, str) and Refused(code).code == code
     return False
+
+
+def _setting(service: object, name: str, default: object) -> Any:
+    given = getattr(service, name, None)
+    return default if given is None or _problem_with(service, name) else given
+
+
+def _problem_with(service: object, name: str) -> str:
+    given = getattr(service, name, None)
+    return "" if given is None else _CHECKS[name](service, given)
+
+
+def _level_of(given: object) -> str:
+    """Take a level's name, or a member of psycopg's or Django's `IsolationLevel`."""
+    return str(getattr(given, "name", given)).lower().replace("_", " ")
+
+
+def _check_level(_service: object, given: object) -> str:
+    if given == "" or _level_of(given) in ISOLATION_LEVELS:
+        return ""
+    return f"{given!r} is not one of {', '.join(ISOLATION_LEVELS[1:]).upper()}"
+
+
+def _check_refusals(service: Any, given: object) -> str:
+    if not isinstance(given, Mapping):
+        return "it must map exception classes to codes"
+    for key, code in given.items():
+        is_class = isinstance(key, type) and issubclass(key, BaseException)
+        is_status = service.raytx_prepares_early and isinstance(key, int)
+        if not (is_class or is_status):
+            return f"its key {key!r} is not an exception class"
+        if not is_code(code):
+            return f"{getattr(key, '__name__', key)} needs a code such as 'SOLD_OUT'"
+    return ""
+
+
+def _check_switch(_service: object, given: object) -> str:
+    return "" if isinstance(given, bool) else "it must be True or False"
+
+
+def _check_queries_max(_service: object, given: object) -> str:
+    return "" if type(given) is int and given > 0 else "it must be an int of at least 1"
+
+
+def _check_workers(service: Any, given: object) -> str:
+    if type(given) is not int:
+        return f"its type is {type(given).__name__}, not int"
+    if not 1 <= given <= WORKERS_MAX:
+        return f"{given} is not from 1 to {WORKERS_MAX}"
+    if given > service.connections_max:
+        return f"{given} workers need a `connections_max` of at least {given}"
+    return ""
+
+
+# Each function returns what is wrong with a value other than None, or "".
+_CHECKS: Final[Mapping[str, Callable[[Any, object], str]]] = {
+    "transaction_isolation": _check_level,
+    "refusals": _check_refusals,
+    "queries_max": _check_queries_max,
+    "workers": _check_workers,
+    "settings_outlast_commits": _check_switch,
+    "commits_last": _check_switch,
+    "frees_rows_in_outages": _check_switch,
+}

@@ -24,13 +24,11 @@ class Connector:
 
     Attributes:
         name: names the database without any secret, once a connection has been attempted.
-        unused: why the attribute `engine` is not used, or "".
     """
 
     def __init__(self, service: Any) -> None:
         self.service = service
         self.name = ""
-        self.unused = ""
         self._open: Callable[[str], ServerConnection] | None = None
         self._choosing = threading.Lock()
 

@@ -11,9 +11,9 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from raytx.actors.runtime.databases.attributes import has_engine
-from raytx.actors.runtime.databases.connector import Connector, has_url
+from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.postgres.connection import link_to
-from raytx.actors.runtime.databases.postgres.engines import link_opener, usable_engine
+from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.postgres.requirements import check_database
 from raytx.lending.link import Link
 from raytx.lending.loan import Loan, SentStatement
@@ -193,16 +193,7 @@ def _with_own_settings(service: Any, options: Mapping[str, Any]) -> Mapping[str,
 
 def _with_scratch_database(service: Any, options: Mapping[str, Any]) -> Any:
     settings = copy(service)
-    vars(settings).update(url="scratch", connection_options=lambda: options)
-    with suppress(DefiniteError):
-        if has_engine(service):
-            its = usable_engine(service).url
-            if not has_url(service):
-                vars(settings)["url"] = None
-                return settings
-            own = service.connection_options()
-            roles = {its.username, own.get("user")} - {None}
-            if its.database not in (own.get("dbname"), None) or len(roles) > 1:
-                # That engine is for another database or role, so it does not join the steps.
-                vars(settings)["engine"] = None
+    # `redirected` leads an engine to the scratch database.
+    url = None if has_engine(service) else "scratch"
+    vars(settings).update(url=url, connection_options=lambda: options)
     return settings

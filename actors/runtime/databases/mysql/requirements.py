@@ -5,7 +5,7 @@ from contextlib import closing, suppress
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.adapters.sql_methods import is_async
-from raytx.actors.runtime.databases.attributes import has_engine, ignored_attributes, isolation_of
+from raytx.actors.runtime.databases.attributes import has_engine, isolation_of
 from raytx.actors.runtime.databases.connector import handlers_of
 from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.mysql.connection import (
@@ -122,7 +122,6 @@ def _service_problems(service: Any) -> Iterator[str]:
             "attribute, and pass `db` to your code"
         )
     yield from _level_problems(isolation_of(service) or service.isolation_level())
-    yield from ignored_attributes(service)
     yield from row_count_problems(service)
     for name, kind in handlers_of(service):
         if is_async(type(service), name):

@@ -1,9 +1,4 @@
-"""Decides how a service connects: through the app's engine if it names one, or else by its URL.
-
-A subclass with a URL may have an attribute `engine` for a purpose of its own, such as a second
-database, a replica or an audit log. Its engine is therefore used only if it is a class attribute,
-and can take the place of the URL.
-"""
+"""Decides how a service connects: through the app's engine if it names one, or else by its URL."""
 
 # ruff: noqa: PLC0415 - SQLAlchemy is an extra
 
@@ -24,7 +19,7 @@ from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.lending.drivers.driver_errors import ReadOnlySessionError
 from raytx.lending.link import Link
 from raytx.orchestrator.app_code.user_code import describe_failure, location_of
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.connection import with_defaults
 from raytx.orchestrator.telemetry.event_log import silence_reporter
 
@@ -56,19 +51,14 @@ def _engine(connector: Connector) -> Any:
     service = connector.service
     if not has_engine(service):
         return None
-    try:
-        engine = usable_engine(service)
-    except DefiniteError as error:
-        if not has_url(service):
-            raise
-        connector.unused = error.message
-        return None
+    engine = engine_of(service)
+    _check_handlers(service, engine)
+    _check_driver(service, engine)
     options = options_of_parts(engine.url)
     connector.name = name_of(options)
-    if has_url(service):
-        connector.unused = _difference_from_url(connector, engine, options)
-        if connector.unused:
-            return None
+    if has_url(service) and (problem := _difference_from_url(connector, engine, options)):
+        remedy = "give both the same database and role, or remove one of them"
+        raise config_error(f"service {service.name!r}: {problem}: {remedy}", "engine")
     for name, _ in handlers_of(service):
         if is_async(type(service), name) and not engine.dialect.is_async:
             problem = "is `async def`, so `engine` must be an AsyncEngine"
@@ -120,17 +110,6 @@ def engine_of(service: Any) -> Any:
         else:
             return engine
     raise config_error(f"service {service.name!r}: its `engine` {problem}", "engine")
-
-
-def usable_engine(service: Any) -> Any:
-    """Like `engine_of`, but also raise `DefiniteError` if the steps cannot run on the engine."""
-    if has_url(service) and getattr(type(service), "engine", None) is None:
-        problem = "must be a class attribute if the service also has a URL"
-        raise definition_error(type(service), "engine", problem)
-    engine = engine_of(service)
-    _check_handlers(service, engine)
-    _check_driver(service, engine)
-    return engine
 
 
 def _check_driver(service: Any, engine: Any) -> None:
