@@ -1,24 +1,25 @@
 """The two ways in which an app can treat a hazard, and what its user must see in each."""
 
-from enum import Enum
+from enum import Enum, auto
 
 from raytx.hazards.rules import HazardRules
 
 
-class EditionMode(Enum):
-    STRICT = 2027, False
-    ALLOWED = 2027, True
+class HazardMode(Enum):
+    REFUSED = auto()
+    ALLOWED = auto()
 
     def options(self, name: str) -> dict:
         """Return the arguments of `App`, for a name such as "east.stale_read"."""
-        edition, allows = self.value
-        return {"edition": edition, "allow": [name] if allows else []}
+        return {"allow": [name]} if self is HazardMode.ALLOWED else {}
 
     def rules(self, name: str) -> HazardRules:
-        return HazardRules.of(self.options(name)["allow"], owner=name.rpartition(".")[0])
+        return HazardRules.of(self.options(name).get("allow", ()), owner=name.rpartition(".")[0])
 
-    def check_warnings(self, name: str, warnings, *words: str) -> None:
-        assert not [text for text in warnings if f"[{name.rpartition('.')[2]}" in text], warnings
+
+def check_no_warning(name: str, warnings) -> None:
+    """A hazard that is refused or allowed causes no warning."""
+    assert not [text for text in warnings if f"[{name.rpartition('.')[2]}" in text], warnings
 
 
 def check_refusal(name: str, message: str, *words: str) -> None:

@@ -104,7 +104,7 @@ TESTS = {
         "databases/development/test_scratch_databases.py",
         "databases/development/test_verdicts.py",
         "databases/direct/test_direct_tools.py",
-        "integration/deploys/test_editions.py",
+        "integration/deploys/test_hazards.py",
         "postgres_storage/tools/",
         "release/test_installation.py",
         "release/test_projects.py",

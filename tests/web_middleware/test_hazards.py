@@ -1,4 +1,4 @@
-"""The middleware refuses the hazards that an envelope names, and warns of the others."""
+"""The middleware refuses its hazards unless an envelope allows them, and warns of the others."""
 
 import flask
 import pytest
@@ -8,7 +8,7 @@ from sqlalchemy.orm import Session
 
 from databases.banks import sql
 from databases.stacks import Note
-from hazard_modes import EditionMode, check_refusal
+from hazard_modes import check_no_warning, check_refusal
 from polling import until
 from raytx_web import after_commit
 from web_middleware.coordinator import request, statuses
@@ -16,7 +16,6 @@ from web_middleware.outer_code import join_inside, pass_on, session_middleware, 
 from web_middleware.sites import ENGINE_STACKS, STACKS, assert_refused, note
 
 HERE = "test_hazards.py, line"
-STRICT = {"refuses": ["dropped_write", "skipped_middleware", "stale_read"], "service": "east"}
 SUMS = """SET ROLE shop; CREATE TABLE totals AS SELECT 0 n; CREATE TABLE others ();
 CREATE VIEW shown AS TABLE totals;
 CREATE FUNCTION add_up() RETURNS void LANGUAGE sql AS 'UPDATE totals SET n = n + 1';
@@ -48,16 +47,14 @@ def test_a_writing_request_cannot_leave_a_session_open(site_of, stack, flushes):
 
     site = site_of(stack)
     left = []
-    answer = site.attempt(work, **STRICT)
+    answer = site.attempt(work, service="east")
     assert_refused(site, answer, "POST /jobs/0")
     check_refusal("east.dropped_write", answer["message"], *[HERE] * flushes)
-    assert statuses(site.raytx.send(request("/jobs/0", "GET"), prepare=None, **STRICT)) == [200]
-    for mode, fields in (
-        (EditionMode.ALLOWED, {"allows": ["dropped_write"]}),
-        (EditionMode.UNDECLARED, {}),
-    ):
-        mode.check_warnings("dropped_write", site.attempt(work, **fields)["warnings"])
-        assert site.commit() == ["kept"]
+    assert statuses(site.raytx.send(request("/jobs/0", "GET"), prepare=None, service="east")) == [
+        200
+    ]
+    check_no_warning("dropped_write", site.attempt(work, allows=["dropped_write"])["warnings"])
+    assert site.commit() == ["kept"]
 
 
 @pytest.mark.parametrize("flushes", [False, True])
@@ -66,12 +63,12 @@ def test_a_writing_request_cannot_leave_a_session_open(site_of, stack, flushes):
 def test_a_write_for_an_outer_middleware_is_refused_at_once(site_of, stack, place, flushes):
     site = site_of(stack)
     with_outer_commit(site, place, flushes=flushes, whole_app=False)
-    answer = site.raytx.send(request("/add"), **STRICT)
+    answer = site.raytx.send(request("/add"), service="east")
     assert_refused(site, answer, "middleware")
     check_refusal("east.dropped_write", answer["message"])
 
 
-def test_allowing_dropped_writes_turns_the_guess_off(site_of):
+def test_an_app_may_allow_a_write_for_an_outer_middleware_to_be_dropped(site_of):
     site = site_of("fastapi psycopg")
     join_inside(site, session_middleware(site, Session.commit))
 
@@ -86,12 +83,42 @@ def test_allowing_dropped_writes_turns_the_guess_off(site_of):
 def test_skipping_a_middleware_must_be_chosen(site_of, whole_app):
     site = site_of("fastapi psycopg")
     join_inside(site, pass_on, whole_app=whole_app)
-    answer = site.attempt(lambda _: site.execute(note("a")), **STRICT)
+    answer = site.attempt(lambda _: site.execute(note("a")), service="east")
     if whole_app is None:
         assert_refused(site, answer, "(pass_on)")
         check_refusal("east.skipped_middleware", answer["message"], "whole_app")
     else:
         assert site.commit() == ["a"]
+
+
+@pytest.mark.parametrize("fields", [{}, {"refuses": []}, {"checks_keys": True}])
+def test_an_envelope_need_not_ask_for_a_refusal(site_of, fields):
+    site = site_of("fastapi psycopg")
+    join_inside(site, pass_on)
+    answer = site.attempt(lambda _: site.execute(note("a")), **fields)
+    assert_refused(site, answer, "(pass_on)")
+    check_refusal("skipped_middleware", answer["message"])
+    answer = site.attempt(lambda _: site.execute(note("a")), allows=["skipped_middleware"])
+    check_no_warning("skipped_middleware", answer["warnings"])
+    assert site.commit() == ["a"]
+
+
+def test_a_write_to_another_database_in_autocommit_mode_is_refused(site_of, tmp_path):
+    def work(_):
+        with other.connect() as db:
+            db.exec_driver_sql("INSERT INTO log VALUES (1)")
+
+    other = sa.create_engine(
+        f"sqlite:///{tmp_path}/log", isolation_level="AUTOCOMMIT", poolclass=sa.NullPool
+    )
+    with other.connect() as db:
+        db.exec_driver_sql("CREATE TABLE log (n int)")
+    site = site_of("flask psycopg")
+    answer = site.attempt(work, service="east")
+    assert_refused(site, answer, HERE)
+    check_refusal("east.outside_write", answer["message"])
+    with other.connect() as db:
+        assert db.exec_driver_sql("SELECT count(*) FROM log").scalar() == 0
 
 
 def test_a_stale_read_is_refused_only_if_it_cannot_be_corrected(site_of):
@@ -101,10 +128,10 @@ def test_a_stale_read_is_refused_only_if_it_cannot_be_corrected(site_of):
             return db.scalar(sa.text("SELECT count(*) FROM notes"))
 
     site = site_of("flask psycopg")
-    answer = site.attempt(lambda _: work("REPEATABLE READ"), **STRICT)
+    answer = site.attempt(lambda _: work("REPEATABLE READ"), service="east")
     assert_refused(site, answer, HERE)
     check_refusal("east.stale_read", answer["message"], "table notes")
-    site.attempt(lambda _: work("READ COMMITTED"), **STRICT)
+    site.attempt(lambda _: work("READ COMMITTED"), service="east")
     assert site.found == 1
     assert site.commit() == ["a"]
 
@@ -113,7 +140,9 @@ def test_a_stale_read_is_refused_only_if_it_cannot_be_corrected(site_of):
 @pytest.mark.parametrize("stack", STACKS)
 def test_the_write_of_a_get_causes_one_warning_that_names_its_table(url, site_of, stack, write):
     def get(at, **fields):
-        answer = site.raytx.send(request(f"/jobs/{at}", "GET"), prepare=None, **STRICT, **fields)
+        answer = site.raytx.send(
+            request(f"/jobs/{at}", "GET"), prepare=None, service="east", **fields
+        )
         assert statuses(answer) == [200]
         return warnings_of(answer, "write_in_get")
 

@@ -8,33 +8,32 @@ import flask
 import httpx2
 import pytest
 
-from hazard_modes import EditionMode, check_refusal
+from hazard_modes import HazardMode, check_no_warning, check_refusal
 from polling import until
 from raytx import StepError
 from raytx.actors.runtime.databases.web import open_transaction, setup_check
 from raytx_web import after_commit, mailbox
 
 HERE = "test_web_hazards.py, line"
-modes = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
+modes = pytest.mark.parametrize("mode", HazardMode, ids=lambda mode: mode.name)
 
 
 @pytest.fixture
 def meets(rig, caplog, mode):
-    """Run a handler twice. Unless the edition refuses, each flow adds `amount`."""
+    """Run a handler twice. If the app allows the hazard, each flow adds `amount`."""
 
     def run(name, script, *words, amount, function=None):
         before = rig.balances()[0]
         rig.app_options = mode.options(name)
         for _ in range(2):
             outcome = rig.run(function) if function else rig.call(script)
-            assert outcome.committed is (mode is not EditionMode.STRICT), outcome
-        if mode is EditionMode.STRICT:
+            assert outcome.committed is (mode is not HazardMode.REFUSED), outcome
+        if mode is HazardMode.REFUSED:
             assert outcome.code == "E_SERVICE_DEFINITION"
             check_refusal(name, outcome.message, *words)
         assert rig.balances()[0] - before == 2 * amount * outcome.committed
         until(rig.prepared, [0, 0])
-        hazard = name.partition(".")[2]
-        assert caplog.text.count(f"[{hazard}, refused from") == (mode is EditionMode.UNDECLARED)
+        check_no_warning(name, caplog.messages)
 
     return run
 
@@ -56,20 +55,18 @@ def add(web, **options):
     return web.post("/accounts/0", json={"amount": 1}, **options)
 
 
-def as_in_060(deliver):
-    """The middleware of that release ignores the new fields, and does not send `knows`."""
+def without_knows(deliver):
+    """Answer as a middleware that implements none of the protocol's optional parts."""
     status, headers, body = deliver()
     return status, headers, json.dumps(json.loads(body) | {"knows": []}).encode()
 
 
 @modes
-def test_an_idempotency_key(rig, meets, mode):
+def test_an_idempotency_key(meets):
     def script(web):
         return add(web, headers={"X-Idempotency-Key": "k"})
 
     meets("east.idempotency_key", script, HERE, "send no key", amount=1)
-    guesses = {envelope.get("checks_keys", False) for envelope in rig.site.envelopes}
-    assert guesses == (set() if mode is EditionMode.STRICT else {mode is EditionMode.UNDECLARED})
 
 
 @modes
@@ -89,7 +86,6 @@ def test_a_redirect_that_has_written_nothing_may_be_caught(rig):
             web.post("/private")
         add(web)
 
-    rig.app_options = {"edition": 2027}
     assert rig.call(script).committed
 
 
@@ -109,7 +105,6 @@ def test_a_caught_redirect_is_judged_by_its_own_writes_and_callbacks(rig, path, 
     post("/contact", endpoint="contact")(lambda: after_commit(list) or flask.redirect("/thanks"))
     post("/subscribe", endpoint="subscribe")(lambda: after_commit(list) or "done")
     rig.east.stays_open = True
-    rig.app_options = {"edition": 2027}
     if path == "/private":
         assert rig.call(script).committed
     else:
@@ -127,20 +122,31 @@ def test_a_handler_that_writes_through_an_engine(rig, meets):
 
 @modes
 def test_an_old_middleware(rig, meets):
-    rig.site.faults += [as_in_060] * 2
-    meets("east.old_middleware", add, "upgrade raytx-web", amount=1)
+    rig.site.faults += [without_knows] * 2
+    meets("east.old_middleware", add, "use the current raytx-web", amount=1)
 
 
 @modes
 def test_the_check_of_the_set_up_finds_an_old_middleware_beforehand(rig, mode):
-    rig.site.faults += [as_in_060] * 2
+    rig.site.faults += [without_knows] * 2
     name = "east.old_middleware"
     rules = mode.rules(name)
     mistakes = [": ".join(one) for one in setup_check.mistakes_of(rig.east, rules)]
-    assert len(mistakes) == (mode is EditionMode.STRICT)
+    assert len(mistakes) == (mode is HazardMode.REFUSED)
     for mistake in mistakes:
         check_refusal(name, mistake)
-    mode.check_warnings(name, [": ".join(one) for one in setup_check.warnings_of(rig.east, rules)])
+    check_no_warning(name, [": ".join(one) for one in setup_check.warnings_of(rig.east, rules)])
+
+
+@modes
+def test_each_envelope_names_what_the_middleware_must_refuse(rig, mode):
+    rig.app_options = mode.options("east.stale_read")
+    assert rig.call(add).committed
+    (envelope,) = rig.site.envelopes
+    allowed = {"stale_read"} if mode is HazardMode.ALLOWED else set()
+    assert {*envelope["refuses"]} == {"dropped_write", "skipped_middleware", "stale_read"} - allowed
+    assert {*envelope.get("allows", [])} == allowed
+    assert envelope["service"] == "east"
 
 
 @modes
@@ -158,7 +164,6 @@ def test_a_fallback_cannot_hide_the_refusal_of_a_hazard(rig):
         with suppress(StepError):
             await tx.step("east.call", "keyed")
 
-    rig.app_options = {"edition": 2027}
     rig.east.scripts["keyed"] = lambda web: add(web, headers={"Idempotency-Key": "k"})
     check_refusal("east.idempotency_key", rig.run(fall_back).message)
 
@@ -176,7 +181,6 @@ def test_a_form_saves_if_redirects_mean_success(rig, way):
     rig.east.redirects_mean_success = True
     rig.east.stays_open = way == "followed"
     before = rig.balances()[0]
-    rig.app_options = {"edition": 2027}
     assert rig.call(script).value == ("303" if way == "alone" else "1")
     assert rig.balances()[0] == before + 1
     assert way == "alone" or rig.site.seen[-1][1]["Cookie"] == "session=ann"
@@ -186,18 +190,20 @@ def test_a_form_saves_if_redirects_mean_success(rig, way):
 def test_an_old_middleware_cannot_turn_a_redirect_into_a_lost_write(rig, monkeypatch):
     monkeypatch.setattr("raytx_web.envelope._AFTER_A_FORM", ())
     rig.east.redirects_mean_success = True
-    rig.site.faults += [as_in_060] * 2
+    rig.app_options = {"allow": ["east.old_middleware"]}
+    rig.site.faults += [without_knows] * 2
     outcome = rig.call(lambda web: web.post("/form"))
     assert outcome.code == "E_SERVICE_DEFINITION"
-    assert "upgrade raytx-web" in outcome.message
-    assert "too old" in setup_check.mistakes_of(rig.east)[0].found
+    assert "use the current raytx-web" in outcome.message
+    rules = HazardMode.ALLOWED.rules("east.old_middleware")
+    assert "does not support" in setup_check.mistakes_of(rig.east, rules)[0].found
 
 
 @pytest.mark.parametrize("allows", [False, True])
 def test_a_write_without_the_database_causes_one_warning(rig, caplog, allows):
     rig.site.plain.post("/files/<name>/<int:part>")(lambda name, part: "stored")
     rig.east.stays_open = True
-    rig.app_options = {"edition": 2027, "allow": ["east.unused_database"] * allows}
+    rig.app_options = {"allow": ["east.unused_database"] * allows}
     assert rig.call(lambda web: [add(web), *(web.post(f"/files/a/{n}") for n in (1, 2))]).committed
     logged = [one.getMessage() for one in caplog.records if one.name == "raytx"]
     assert sum("POST /files/a/1 has used no database" in text for text in logged) == (not allows)
@@ -210,12 +216,13 @@ def test_paths_with_ids_do_not_crowd_other_warnings_out(rig, caplog):
         for name in (*range(30), *ascii_lowercase):
             web.post(["files", name])
             add(web)
-        add(web, headers={"Idempotency-Key": "k"})
+        web.post("/thumbnails")
 
     rig.site.plain.post("/files/<name>")(lambda name: "stored")
+    rig.site.plain.post("/thumbnails", endpoint="thumbnails")(lambda: "stored")
     rig.east.stays_open = True
     assert rig.call(script).committed
-    assert "[idempotency_key, refused from" in caplog.text
+    assert "/thumbnails has" in caplog.text
     assert "/files/0 has" in caplog.text
     assert "/files/1 has" not in caplog.text
 

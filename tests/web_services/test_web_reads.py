@@ -42,7 +42,6 @@ def rig(rig, request):
     rig.east.stays_open = request.param
     rig.east.connections_max = 1
     rig.cards = SlowCards()
-    rig.app_options = {"edition": 2027}
     rig.east.scripts.update(
         get=lambda web: web.get("/accounts/0").json(),
         search=lambda web: web.post("/search").json(),
@@ -142,18 +141,3 @@ def test_a_flow_that_has_written_keeps_its_connection(rig):
     assert handle.applied().answer(WAIT_S).committed
     assert rig.balances()[0] == 101
     assert rig.site.requests == ["POST /accounts/0"]
-
-
-@pytest.mark.slow
-def test_without_an_edition_one_connection_serves_one_flow_at_a_time(rig):
-    async def priced(tx):
-        before = await tx.step("east.read", 0)
-        await tx.step("cards.charge", "soup")
-        return [before, await tx.step("east.add", (0, 1))]
-
-    rig.app_options = {}
-    first = rig.submit(priced)
-    until(lambda: len(rig.cards.charges), 1)
-    assert not rig.run(in_cash, deadline_ms=1_500).committed
-    rig.cards.is_up = True
-    assert first.outcome(WAIT_S).value == [100, 101]

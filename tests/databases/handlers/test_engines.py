@@ -14,9 +14,11 @@ from sqlalchemy.util import await_only
 
 from databases.banks import sql, transfer
 from databases.stacks import DRIVERS, AsyncOrm, Note, Orm, Plain, new_engine, service_on
+from hazard_modes import check_refusal
 from polling import WAIT_S
 from raytx import DatabaseService, DefiniteError
 from raytx.actors.runtime.databases.protocol.jobs import Answer, FailureCause
+from raytx.hazards.rules import HazardRules
 
 every_driver = pytest.mark.parametrize("driver", DRIVERS)
 END_OTHERS = """SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity
@@ -139,7 +141,7 @@ def test_other_threads_use_the_engine_as_before(url, steps_of):
 def test_a_scoped_session_carries_nothing_into_the_next_step(url, steps_of):
     engine = new_engine(url, "psycopg2")
     session = scoped_session(sessionmaker(engine))
-    steps = steps_of(service_on(engine))
+    steps = steps_of(service_on(engine), HazardRules.of(["dropped_write"]))
     steps.run(lambda _: session.add(Note(name="pending")))
 
     def add_and_commit(_):
@@ -155,7 +157,6 @@ def test_a_scoped_session_carries_nothing_into_the_next_step(url, steps_of):
     steps.run(add_and_flush)
     steps.run(lambda _: session.commit())
     assert steps.commit() == ["kept"]
-    assert "without a commit" in steps.shared.warnings[0]
 
 
 def test_a_psycopg_connection_and_the_engine_have_separate_transactions(url, steps_of):
@@ -194,11 +195,11 @@ def test_a_write_through_another_engine_fails_even_if_it_is_caught(url, steps_of
     assert "test_engines.py, line" in failure.message
 
 
-def test_without_an_engine_such_a_write_gets_a_warning(url, steps_of):
+def test_without_an_engine_such_a_write_is_refused_too(url, steps_of):
     steps = steps_of(Plain(url))
-    steps.run(lambda _: write(new_engine(url, "psycopg2")))
-    assert steps.abort() == ["a"]
-    assert "test_engines.py, line" in steps.shared.report()["warnings"][0]
+    failure = steps.attempt(lambda _: write(new_engine(url, "psycopg2")))
+    assert steps.abort() == []
+    check_refusal("outside_write", failure.message, "test_engines.py, line")
 
 
 @every_driver
@@ -239,21 +240,27 @@ def test_a_stricter_level_than_that_of_the_step_is_never_dropped(url, steps_of, 
     assert steps.commit() == ["a"]
 
 
-def test_a_subclass_may_use_the_new_names_for_itself(url, steps_of, server):
-    elsewhere = new_engine(server.url, "psycopg"), sa.create_engine("sqlite://")
-    for value in (
-        "v8",
-        {"a": 1},
-        lambda self, price: price,
-        new_engine(url, "psycopg2"),
-        *elsewhere,
-    ):
-        own = dict.fromkeys(("engine", "refusals", "transaction_isolation", "queries_max"), value)
-        kind = type("Released", (Plain, type("Mixin", (), own)), {})
-        assert kind.engine is value
-        steps = steps_of(kind(url))
-        steps.run(lambda db: db.execute("INSERT INTO notes VALUES ('a')"))
-        assert steps.commit() == ["a"]
+def test_the_engine_of_an_instance_with_a_url_joins_the_step(url, steps_of):
+    (service := Orm(url)).engine = new_engine(url, "psycopg")
+    steps = steps_of(service)
+    steps.run(lambda _: write(service.engine))
+    assert steps.abort() == []
+
+
+def test_an_engine_that_cannot_replace_the_url_is_refused(url, server):
+    def refused(engine, words):
+        with pytest.raises(DefiniteError, match=words):
+            type("Shop", (Orm,), {"engine": engine})(url).check_database()
+
+    sql(url, "DROP ROLE IF EXISTS reporter; CREATE ROLE reporter LOGIN")
+    engine = new_engine(url, "psycopg")
+    refused(sa.create_engine(engine.url.set(username="reporter")), "logs in as reporter")
+    read_only = {"options": "-cdefault_transaction_read_only=on"}
+    refused(new_engine(url, "psycopg2", connect_args=read_only), "is read-only")
+    refused(new_engine(server.url, "psycopg"), "but its URL names")
+    refused("v8", "not a str")
+    engine.dialect.driver = "pg8000"
+    refused(engine, "uses the driver pg8000")
 
 
 def test_what_cannot_work_is_refused_at_the_start(url, monkeypatch):

@@ -1,4 +1,4 @@
-"""Each hazard of a `DatabaseService` is refused, warned of or allowed, as its app says."""
+"""Each hazard of a `DatabaseService` is refused, unless its app allows it."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,14 +15,15 @@ from sqlalchemy.orm import Session
 from databases.banks import sql
 from databases.stacks import DRIVERS, Note, Orm, Plain, new_engine, service_on
 from django_setup import set_up_django
-from hazard_modes import EditionMode, check_refusal
+from hazard_modes import HazardMode, check_no_warning, check_refusal
 from polling import WAIT_S
 from raytx import DjangoService
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.hazards.rules import hazard_in
 from raytx.lending.reads import stale_reads
 from raytx_web import after_commit
 
-pytestmark = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
+pytestmark = pytest.mark.parametrize("mode", HazardMode, ids=lambda mode: mode.name)
 HERE = "test_hazards.py, line"
 ADD = "INSERT INTO notes VALUES ('a')"
 COUNT = "SELECT count(*) FROM notes"
@@ -30,14 +31,14 @@ COUNT = "SELECT count(*) FROM notes"
 
 @pytest.fixture
 def meets(url, steps_of, mode):
-    """Run a handler twice. `kept` has the notes after each flow, unless the edition refuses."""
+    """Run a handler twice. `kept` has the notes after each flow, if the app allows the hazard."""
 
     def run(hazard, service, work, *words, kept, commits=True):
         name = f"east.{hazard}"
         steps = steps_of(service, mode.rules(name))
         for _ in range(2):
             answer = steps.attempt(work)
-            if mode is EditionMode.STRICT:
+            if mode is HazardMode.REFUSED:
                 assert answer.cause == jobs.FailureCause.MISFIT
                 assert answer.code == "E_SERVICE_DEFINITION"
                 check_refusal(name, answer.message, *words)
@@ -45,20 +46,18 @@ def meets(url, steps_of, mode):
             else:
                 assert isinstance(answer, jobs.Answer), answer
                 assert (steps.commit() if commits else steps.abort()) == kept
-        mode.check_warnings(name, steps.shared.warnings, *words)
+        check_no_warning(name, steps.shared.warnings)
 
     return run
 
 
 @pytest.fixture
 def is_harmless(steps_of, mode):
-    def run(service, work, kept, *, only_by_its_rows=False):
+    def run(service, work, kept):
         steps = steps_of(service, mode.rules("east.late_lock"))
         steps.run(work)
         assert steps.commit() == kept
-        # Only an edition repeats a query to compare its rows.
-        warns = only_by_its_rows and mode.value[0] is None
-        assert any("refused from" in text for text in steps.shared.warnings) is warns
+        assert not any(map(hazard_in, steps.shared.warnings))
 
     return run
 
@@ -243,7 +242,7 @@ def test_a_read_that_misses_nothing_is_harmless(url, is_harmless, query):
         db.execute(ADD)
         on(engine, query)
 
-    is_harmless(Plain(url), add_and_read, ["a"], only_by_its_rows="notes" in query)
+    is_harmless(Plain(url), add_and_read, ["a"])
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
@@ -256,11 +255,11 @@ def test_an_asynchronous_read_that_misses_nothing_is_harmless(url, is_harmless, 
         on(engine, ADD)
         on(second, query)
 
-    is_harmless(service_on(engine), add_and_read, ["a"], only_by_its_rows=True)
+    is_harmless(service_on(engine), add_and_read, ["a"])
 
 
 @pytest.mark.parametrize("source", ["public.notes", '"All notes"', "parent", "all_notes()"])
-def test_only_an_edition_repeats_or_plans_a_read_or_locks_its_rows(url, meets, source):
+def test_an_allowed_read_is_neither_repeated_nor_planned_nor_locked(url, meets, source):
     class Recording(psycopg.Cursor):
         def execute(self, query, *values):
             sent.append(query)
@@ -413,4 +412,4 @@ def test_a_write_in_autocommit_mode_of_another_database(url, meets, mode, tmp_pa
     on(engine, "CREATE TABLE notes (name text)")
     meets("outside_write", Plain(url), work, HERE, kept=[], commits=False)
     with engine.connect() as db:
-        assert db.exec_driver_sql(COUNT).scalar() == (0 if mode is EditionMode.STRICT else 2)
+        assert db.exec_driver_sql(COUNT).scalar() == (0 if mode is HazardMode.REFUSED else 2)

@@ -8,6 +8,7 @@ import pytest
 
 from databases.banks import BanksRig
 from databases.dialects import OnMysql, new_database, sql
+from hazard_modes import HazardMode, check_no_warning
 from raytx import DatabaseService, RaytxError, Refused
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.hazards.rules import HazardRules
@@ -202,24 +203,20 @@ def test_an_allowed_hazard_passes_without_a_warning(url, steps_of):
     assert steps.shared.warnings == []
 
 
-@pytest.mark.parametrize(
-    ("options", "warnings"),
-    [({}, 1), ({"allow": ["east.swallowed_refusal"]}, 0), ({"edition": 2027}, None)],
-)
-def test_a_query_is_refused_only_with_an_edition(mysql, tmp_path, caplog, options, warnings):
+@pytest.mark.parametrize("mode", HazardMode)
+def test_a_query_is_refused_too(mysql, tmp_path, caplog, mode):
     # In a query, these boundaries succeed, so they must not be taken for the two skipped writes.
     body = f"{IGNORE}; {START}; DELETE FROM entries; DELETE FROM accounts; COMMIT; SELECT 1"
     with BanksRig(mysql, tmp_path / "data") as rig:
-        rig.app_options = options
+        rig.app_options = mode.options("east.swallowed_refusal")
         create(rig.urls[0], "report", body)
         before = rig.balances()
         for _ in range(2):
             query = rig.client.query("east", "run", "CALL report()")
-            if warnings is None:
+            if mode is HazardMode.REFUSED:
                 with pytest.raises(RaytxError, match=r"`report`.*east\.swallowed_refusal"):
                     query.answer()
             else:
                 assert query.answer() == "1"
         assert rig.balances() == before
-    warned = [line for line in caplog.messages if "[swallowed_refusal]" in line]
-    assert ["`report`" in line for line in warned] == [True] * (warnings or 0)
+    check_no_warning("swallowed_refusal", caplog.messages)

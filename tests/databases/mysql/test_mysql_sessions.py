@@ -184,9 +184,8 @@ def test_the_flags_of_an_alias_do_not_change_the_row_counts():
     assert "FOUND_ROWS" in options[IGNORED][0]
 
 
-def test_the_deploy_warns_even_with_an_edition(mysql, tmp_path, caplog):
+def test_the_deploy_warns_of_missing_row_counts(mysql, tmp_path, caplog):
     with BanksRig(mysql, tmp_path / "data") as rig:
-        rig.app_options = {"edition": 2027}
         assert rig.run(transfer, 1).committed
     assert "set mysql_row_counts" in caplog.text
 
@@ -218,10 +217,9 @@ def test_a_routine_that_catches_a_refusal_of_xa_fails_only_its_step(url, steps_o
     assert isinstance(lenient.attempt(work), jobs.Answer)
 
 
-def test_a_routine_that_catches_a_refusal_fails_its_query_with_an_edition(mysql, tmp_path):
+def test_a_routine_that_catches_a_refusal_fails_its_query(mysql, tmp_path):
     refused = SET_LEVEL, "CREATE TEMPORARY TABLE one (id int)", "DELETE FROM entries"
     with BanksRig(mysql, tmp_path / "data") as rig:
-        rig.app_options = {"edition": 2027}
         for number, statement in enumerate(refused):
             body = f"BEGIN {IGNORE}; {statement}; SELECT 1; END"
             sql(rig.urls[0], f"CREATE PROCEDURE report{number}() {body}")

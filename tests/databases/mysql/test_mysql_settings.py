@@ -167,7 +167,6 @@ async def transact_wait(self, db: AsyncSession, request: int) -> None: ...
         ({"transact_wait": transact_wait}, "write `def`"),
         ({"transact_add": Bank.transact_add}, "pymysql.Connection"),
         ({"transaction_isolation": "REPEATABLE READ"}, "can lose updates"),
-        ({"transaction_isolation": "READ COMITTED"}, "is ignored"),
     ],
 )
 def test_a_service_that_mysql_cannot_run_is_refused_even_while_the_server_is_down(

@@ -353,7 +353,7 @@ def elsewhere(url):
     return run
 
 
-def test_the_hazards_are_errors_without_an_edition(steps, elsewhere):
+def test_the_hazards_are_errors(steps, elsewhere):
     assert '"outside_write"' in steps.attempt(elsewhere(add("escaped"))).message
     steps.run(elsewhere("SELECT * FROM notes"))
     steps.run(send(add("a")))

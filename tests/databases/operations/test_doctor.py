@@ -86,18 +86,8 @@ def test_a_table_that_lacks_only_its_latest_receipts_has_lost_commits(rig, ops):
     assert "dropped" not in text
 
 
-@pytest.mark.parametrize(
-    ("url", "edition", "health"),
-    [
-        (None, None, "warn"),
-        ("", None, "warn"),
-        (lambda: os.environ["UNSET_URL"], None, "warn"),
-        ("no-url", None, "bad"),
-        (None, 2027, "bad"),
-    ],
-)
+@pytest.mark.parametrize("url", [None, "", lambda: os.environ["UNSET_URL"], "no-url"])
 @pytest.mark.postgres_only
-def test_only_an_edition_needs_the_url_of_every_database(rig, doctor, url, edition, health):
+def test_every_database_needs_a_valid_url(rig, doctor, url):
     rig.east.url = url
-    rig.app_options = {"edition": edition}
-    assert [found for found, _ in doctor("database east")] == [health]
+    assert [found for found, _ in doctor("database east")] == ["bad"]

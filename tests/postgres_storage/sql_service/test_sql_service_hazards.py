@@ -1,4 +1,4 @@
-"""A `SqlService` follows its app's edition too."""
+"""A `SqlService` refuses the hazards too, unless its app allows them."""
 
 from contextlib import suppress
 
@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from databases.banks import new_database, sql
 from databases.stacks import new_engine
-from hazard_modes import EditionMode, check_refusal
+from hazard_modes import HazardMode, check_no_warning, check_refusal
 from raytx import App, Flow, SqlService, connect
 
 ADD = sa.text("INSERT INTO notes VALUES ('a')")
@@ -36,20 +36,20 @@ async def call(tx, operation):
     await tx.step(f"notes.{operation.root}", 0)
 
 
-@pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
+@pytest.mark.parametrize("mode", HazardMode, ids=lambda mode: mode.name)
 @pytest.mark.parametrize("hazard", ["dropped_write", "outside_write"])
-def test_a_hazard_is_refused_or_warned_of(postgres, caplog, hazard, mode):
+def test_a_hazard_is_refused_or_allowed(postgres, caplog, hazard, mode):
     url = new_database(postgres, "CREATE TABLE notes (name text)")
     name = f"notes.{hazard}"
     (notes := Careless()).other = new_engine(url, "psycopg")
     flow = Flow(name="call", input=RootModel[str], run=call, services=[notes])
     with connect(url, app=App([notes], [flow], **mode.options(name)), in_process=True) as client:
         outcome = client.submit(flow, RootModel[str](hazard)).outcome()
-    if mode is EditionMode.STRICT:
+    if mode is HazardMode.REFUSED:
         assert outcome.code == "E_SERVICE_DEFINITION"
         check_refusal(name, outcome.message, "test_sql_service_hazards.py, line")
-    assert outcome.committed is (mode is not EditionMode.STRICT)
+    assert outcome.committed is (mode is not HazardMode.REFUSED)
     assert sql(url, "SELECT count(*) FROM notes") == (
         outcome.committed and hazard == "outside_write"
     )
-    assert caplog.text.count(f"[{hazard}, refused from") == (mode is EditionMode.UNDECLARED)
+    check_no_warning(name, caplog.messages)

@@ -68,8 +68,6 @@ class SimulatedDatabaseService(SimulatedService):
     def load_service(self, spec: ParticipantSpec) -> Any:
         service: Any = copy(super().load_service(spec))
         service.connections_max = self.cluster.options.connections_max or service.connections_max
-        # Without an edition, the readers at a web service would keep a single lane.
-        self.rules = self.rules.at_least_first_edition()
         return service
 
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:

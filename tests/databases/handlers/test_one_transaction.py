@@ -1,4 +1,4 @@
-"""Handlers keep working that rely on a step being a single transaction, as in release 0.4.0."""
+"""Handlers may rely on a step being a single transaction."""
 
 import asyncio
 from contextlib import suppress
@@ -119,7 +119,7 @@ def test_a_service_chooses_whether_settings_outlast_commits(
     assert len(steps.shared.warnings) == (outlasts is None)
     for warning in steps.shared.warnings:
         assert "my.tenant" in warning
-        assert "test_earlier_handlers.py, line" in warning
+        assert "test_one_transaction.py, line" in warning
 
 
 def test_only_committed_settings_of_db_outlast_their_transaction(url, steps_of):

@@ -1,4 +1,4 @@
-"""`App` checks its `edition` and `allow`, and each app keeps its own rules."""
+"""`App` checks its `allow` and its services' attributes, and each app keeps its own rules."""
 
 from copy import copy
 from dataclasses import replace
@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 from pydantic import RootModel
 
-from hazard_modes import EditionMode, check_refusal
+from hazard_modes import HazardMode, check_refusal
 from raytx import App, DatabaseService, DefiniteError, Flow, RateLimit, SerializableService, State
-from raytx.testing import with_fakes
+from raytx.orchestrator.application.app import rules_of
+from raytx.testing import check_service, with_fakes
 from raytx.testing.fakes import in_memory
 
 
@@ -34,10 +35,6 @@ flow = Flow(name="sell", input=RootModel[int], run=sell, services=[till])
 @pytest.mark.parametrize(
     ("field", "value", "words"),
     [
-        *(
-            ("edition", one, "write edition=2027")
-            for one in (2026, 2028, "2027", "latest", True, 2027.0, 0)
-        ),
         ("allow", "stale_read", "must be a list"),
         ("allow", None, "must be a list"),
         ("allow", [3], "is not text"),
@@ -55,12 +52,30 @@ def test_an_invalid_value_is_named(field, value, words):
         App([till], [flow], **{field: value})
 
 
-@pytest.mark.parametrize("mode", EditionMode)
+@pytest.mark.filterwarnings("error")
+def test_the_keyword_edition_is_accepted_without_effect(caplog):
+    app = App([till], [flow], edition=2027)
+    assert rules_of(app, "till") == rules_of(App([till], [flow]), "till")
+    assert caplog.records == []
+
+
+@pytest.mark.parametrize("value", [2026, 2028, "2027", "latest", True, 2027.0, 0])
+def test_any_other_edition_is_an_error(value):
+    with pytest.raises(DefiniteError, match="E_CONFIG: edition: "):
+        App([till], [flow], edition=value)
+
+
+@pytest.mark.parametrize("mode", HazardMode)
 @pytest.mark.parametrize(
     ("base", "attribute", "value"),
     [
         (Till, "transaction_isolation", "SERIALISABLE"),
+        (Till, "transaction_isolation", 4),
         (Till, "workers", "4"),
+        (Till, "queries_max", "8"),
+        (Till, "refusals", [KeyError]),
+        (Till, "refusals", {(KeyError, ValueError): "NO"}),
+        (Till, "refusals", {409: "NO"}),
         (Till, "queries_max", 0),
         (Till, "settings_outlast_commits", "yes"),
         (Till, "frees_rows_in_outages", 1),
@@ -69,10 +84,10 @@ def test_an_invalid_value_is_named(field, value, words):
         (FakeTill, "rate_limit", 20),
     ],
 )
-def test_only_the_edition_refuses_an_ignored_setting(mode, base, attribute, value):
+def test_an_ignored_setting_is_refused_unless_it_is_allowed(mode, base, attribute, value):
     services = [type("Own", (base,), {attribute: value})()]
     name = "till.ignored_setting"
-    if mode is not EditionMode.STRICT:
+    if mode is not HazardMode.REFUSED:
         assert App(services, [], **mode.options(name)).services == services
         return
     with pytest.raises(DefiniteError, match="E_SERVICE_DEFINITION") as raised:
@@ -80,10 +95,15 @@ def test_only_the_edition_refuses_an_ignored_setting(mode, base, attribute, valu
     check_refusal(name, raised.value.message, "(Own)", f"`{attribute}`")
 
 
-def test_copies_keep_the_edition_and_the_exceptions_that_still_apply():
+def test_the_check_of_a_single_service_refuses_an_ignored_setting():
+    service = type("Own", (FakeTill,), {"rate_limit": 20})()
+    with pytest.raises(DefiniteError, match="E_SERVICE_DEFINITION") as raised:
+        check_service(service, {"ring": [1]})
+    check_refusal("till.ignored_setting", raised.value.message, "`rate_limit`")
+
+
+def test_copies_keep_the_exceptions_that_still_apply():
     app = App([till], [flow], allow=["till.unstored_change", "sell.caught_mistake"])
     for one in (copy(app), replace(app, opening=[]), with_fakes(app, FakeTill())):
-        assert one.edition == 2027
         assert list(one.allow) == app.allow
-    assert in_memory(app).edition == 2027
     assert in_memory(app).allow == ["sell.caught_mistake"]

@@ -1,20 +1,18 @@
-"""An edition in whole deployments: flows, clients, sleepers and the preview in `raytx status`."""
+"""The hazards in whole deployments: flows, clients, sleepers and `raytx status`."""
 
 import json
 from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 
 import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from hazard_modes import EditionMode, check_refusal
+from hazard_modes import HazardMode, check_no_warning, check_refusal
 from polling import until
 from raytx import (
     Abort,
     App,
-    Call,
     DefiniteError,
     Event,
     Flow,
@@ -27,12 +25,11 @@ from raytx import (
     TransactionQuery,
     connect,
 )
-from raytx.actors import shop
 from raytx.cli.main import cli
-from raytx.testing import Rule, check_app, given, with_fakes
+from raytx.testing import Rule, check_app, given
 
-HERE = "test_editions.py, line"
-modes = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
+HERE = "test_hazards.py, line"
+modes = pytest.mark.parametrize("mode", HazardMode, ids=lambda mode: mode.name)
 go = Event("go", bool)
 
 
@@ -69,13 +66,6 @@ class Gateway(Service):
     rollback_fail = commit_fail
 
 
-class Limited(Service):
-    name = "limited"
-    rate_limit = 20
-
-    async def perform_send(self, call: Call, n: int) -> None: ...
-
-
 async def errand(tx, given):
     await tx.step("counter.add", 1)
     if given.waits:
@@ -103,8 +93,7 @@ def app_of(*more, way="plain", **options):
     return App(services, [flow], **options)
 
 
-plain_app = app_of(way="refusal")
-strict_app = app_of(edition=2027)
+plain_app = app_of()
 
 
 @modes
@@ -112,52 +101,54 @@ strict_app = app_of(edition=2027)
 def test_a_flows_hazard_aborts_a_submitted_order_and_fails_the_contract_check(tmp_path, way, mode):
     name = "errand.returned_refusal" if way == "refusal" else "errand.caught_mistake"
     app = app_of(way=way, **mode.options(name))
-    is_strict = mode is EditionMode.STRICT
+    is_refused = mode is HazardMode.REFUSED
     with connect(tmp_path, app=app, in_process=True) as client:
         outcome = client.submit("errand", Errand(way=way)).applied().answer()
-        assert client.query("counter", "n").answer() == outcome.committed == (not is_strict)
+        assert client.query("counter", "n").answer() == outcome.committed == (not is_refused)
     given(app).submitted("errand", Errand(way=way)).expect(outcome.status)
     report = check_app(app, services=["counter"], examples=1, cases=0)[-1]
-    assert report.ok is not is_strict
-    mode.check_warnings(name, report.notes, HERE)
-    if is_strict:
+    assert report.ok is not is_refused
+    check_no_warning(name, report.notes)
+    if is_refused:
         assert outcome.code == ("E_FLOW_FAILED" if way == "refusal" else "E_SERVICE_DEFINITION")
         check_refusal(name, outcome.message, HERE)
         check_refusal(name, report.findings[0].told)
 
 
-@pytest.mark.parametrize("remedy", [EditionMode.UNDECLARED, EditionMode.ALLOWED])
 @pytest.mark.parametrize("way", ["refusal", "counter.fail"])
-def test_a_sleeper_is_parked_and_continues_after_a_deploy(tmp_path, way, remedy):
+def test_a_sleeper_is_parked_and_continues_after_a_deploy(tmp_path, way):
     def deployed(**options):
         return connect(tmp_path, app=app_of(**options), in_process=True)
 
     def order(key):
         return client.submit("errand", Errand(way=key, waits=True), key=key)
 
-    with deployed() as client:
+    with deployed(allow=["returned_refusal", "caught_mistake"]) as client:
         assert all(order(key).waiting().answer() for key in ("plain", way))
-    with deployed(edition=2027) as client:
+    with deployed() as client:
         for key in ("plain", way):
             client.signal(go, True, key=key).answer()
         assert order("plain").applied().answer().committed
         until(lambda: len(client.transactions(TransactionQuery(parked=True)).answer()), 1)
         assert client.query("counter", "n").answer() == 1
     if way == "refusal":
-        with deployed(**remedy.options("errand.returned_refusal")) as client:
+        with deployed(allow=["errand.returned_refusal"]) as client:
             Operator(client).retry(TransactionQuery(parked=True), who="test")
             assert order(way).applied().answer().committed
             assert client.query("counter", "n").answer() == 2
 
 
-def test_a_mistake_that_a_sleeper_has_caught_earlier_replays_under_the_edition(tmp_path):
+def test_a_mistake_that_a_sleeper_has_caught_earlier_replays_after_it_is_no_longer_allowed(
+    tmp_path,
+):
     async def early(tx, _given):
         with suppress(StepError):
             await tx.step("gateway.fail", 1)
         await tx.wait(go, timeout=timedelta(days=1))
 
     flow = Flow(name="early", input=Errand, run=early, services=[Gateway()], events=[go])
-    with connect(tmp_path, app=App(flow.services, [flow]), in_process=True) as client:
+    lenient = App(flow.services, [flow], allow=["early.caught_mistake"])
+    with connect(tmp_path, app=lenient, in_process=True) as client:
         assert client.submit(flow, Errand(), key="k").waiting().answer()
     with connect(tmp_path, app=App(flow.services, [flow]), in_process=True) as client:
         client.signal(go, True, key="k").answer()
@@ -177,28 +168,9 @@ def test_an_unread_refusal_is_raised_at_the_end_of_the_block(tmp_path, caplog, m
     except DefiniteError as error:
         raised.append(error.code)
         check_refusal("unread_refusal", error.message, "1 of this client's requests")
-    assert raised == (["E_KEY_CONFLICT"] if mode is EditionMode.STRICT else [])
-    assert ("E_KEY_CONFLICT" in caplog.text) is not mode.value[1]
+    assert raised == (["E_KEY_CONFLICT"] if mode is HazardMode.REFUSED else [])
+    assert ("E_KEY_CONFLICT" in caplog.text) is (mode is HazardMode.REFUSED)
     assert "E_TOO_LATE" in caplog.text
-
-
-@pytest.mark.parametrize("app", [shop.app, with_fakes(shop.app)], ids=["itself", "copy"])
-def test_a_released_script_for_the_example_shop_has_not_opted_in(tmp_path, caplog, app):
-    assert shop.app.edition == 2027
-    with connect(tmp_path, app=app, in_process=True) as client:
-        client.submit("place_order", shop.place_order.sample(0), key="k").outcome()
-        client.submit("place_order", shop.place_order.sample(1), key="k")
-    assert "E_KEY_CONFLICT" in caplog.text
-
-
-def test_a_released_program_that_extends_the_example_shop_has_not_opted_in():
-    async def refuse(tx, errand):
-        return Refused("NO")
-
-    flow = Flow(name="own", input=Errand, run=refuse, services=[])
-    extended = replace(shop.app, flows=[*shop.app.sagas, flow])
-    given(extended).submitted("own", Errand(way="")).expect("COMMITTED")
-    assert replace(extended).edition == 2027
 
 
 @modes
@@ -207,37 +179,16 @@ def test_an_unstored_change_fails_only_the_contract_check(mode):
     app = app_of(way="counter.forget", **mode.options(name))
     given(app).submitted("errand", Errand(way="counter.forget")).expect("COMMITTED")
     report = check_app(app, services=["counter"], examples=1)[0]
-    mode.check_warnings(name, report.notes, HERE)
-    broken_rules = [Rule.STORES] if mode is EditionMode.STRICT else []
+    check_no_warning(name, report.notes)
+    broken_rules = [Rule.STORES] if mode is HazardMode.REFUSED else []
     assert [one.rule for one in report.findings] == broken_rules
 
 
 @pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_status_lists_the_hazards_together(tmp_path, in_process):
-    def status():
-        return CliRunner().invoke(cli, ["status", f"--data={tmp_path}", "--json"]).stdout
-
-    with connect(tmp_path, app=f"{__name__}:careless_app", in_process=in_process) as client:
-        for way in ("refusal", "gateway.fail", "counter.forget"):
-            assert client.submit("errand", Errand(way=way)).applied().answer().committed
-        text = json.dumps(json.loads(status()))
-    assert (
-        "edition 2027 refuses counter.unstored_change, errand.caught_mistake, "
-        "errand.returned_refusal, limited.ignored_setting"
-    ) in text
-    assert text.count(HERE) >= 2
-
-
-careless_app = app_of(Limited())
-
-
-@pytest.mark.parametrize("name", ["plain_app", "strict_app"])
-def test_the_test_and_the_doctor_mention_a_missing_edition_once(tmp_path, name):
-    for words in (
-        ["test", f"{__name__}:{name}", "--only", "contract"],
-        ["doctor", "--no-ray", f"--data={tmp_path}", "--app", f"{__name__}:{name}", "--json"],
-    ):
-        printed = " ".join(CliRunner().invoke(cli, words).stdout.split())
-        assert printed.count("add edition=2027") == (name == "plain_app")
-        is_listed = "edition 2027 refuses errand.returned_refusal" in printed
-        assert is_listed is (name == "plain_app" and "test" in words)
+def test_status_names_an_unstored_change(tmp_path, in_process):
+    with connect(tmp_path, app=f"{__name__}:plain_app", in_process=in_process) as client:
+        assert client.submit("errand", Errand(way="counter.forget")).applied().answer().committed
+        status = CliRunner().invoke(cli, ["status", f"--data={tmp_path}", "--json"]).stdout
+    text = json.dumps(json.loads(status))
+    assert "[unstored_change]" in text
+    assert HERE in text

@@ -1,0 +1,56 @@
+"""Every hazard of the table is an error or a warning, until `allow` names it."""
+
+import pytest
+
+from raytx import App
+from raytx.hazards.rules import DEFAULT_RULES, HAZARDS, Hazard, HazardRules, hazard_in, tagged
+from raytx.orchestrator.application.app import rules_of
+
+ERRORS = {
+    "caught_mistake",
+    "returned_refusal",
+    "unread_refusal",
+    "unstored_change",
+    "ignored_setting",
+    "outside_write",
+    "dropped_write",
+    "stale_read",
+    "late_lock",
+    "ended_setting",
+    "skipped_middleware",
+    "idempotency_key",
+    "caught_redirect",
+    "old_middleware",
+    "swallowed_refusal",
+}
+every_hazard = pytest.mark.parametrize("hazard", Hazard)
+
+
+def test_the_table_has_every_hazard():
+    assert set(HAZARDS) == set(Hazard) > ERRORS
+
+
+@every_hazard
+def test_an_app_refuses_the_errors_by_default(hazard):
+    for rules in (DEFAULT_RULES, rules_of(App([], []), "east")):
+        assert rules.refuses(hazard) is (hazard in ERRORS)
+        assert rules.warns_of(hazard) is (hazard not in ERRORS)
+
+
+@every_hazard
+@pytest.mark.parametrize("prefix", ["", "east."])
+def test_allow_silences_only_the_hazard_that_it_names(hazard, prefix):
+    rules = HazardRules.of([f"{prefix}{hazard}"], "east")
+    assert [one for one in Hazard if not (rules.refuses(one) or rules.warns_of(one))] == [hazard]
+
+
+@every_hazard
+def test_an_exception_for_one_owner_does_not_apply_to_another(hazard):
+    assert HazardRules.of([f"west.{hazard}"], "east") == HazardRules(owner="east")
+
+
+@every_hazard
+def test_a_warning_names_its_hazard(hazard):
+    assert hazard_in(tagged(hazard, "a mistake")) is hazard
+    assert hazard_in(f"a mistake [{hazard}, refused from edition 2027]") is hazard
+    assert hazard_in(f"a mistake [{hazard}s]") is None
