@@ -138,6 +138,13 @@ def test_the_check_of_the_set_up_finds_an_old_middleware_beforehand(rig, mode):
     check_no_warning(name, [": ".join(one) for one in setup_check.warnings_of(rig.east, rules)])
 
 
+def test_no_probe_asks_the_middleware_to_refuse_what_the_app_allows(rig):
+    setup_check.warnings_of(rig.east, HazardMode.ALLOWED.rules("east.skipped_middleware"))
+    assert setup_check.reach_problem(rig.east) == ""
+    allows = ["skipped_middleware" in one.get("allows", []) for one in rig.site.envelopes]
+    assert allows == [True, True]
+
+
 @modes
 def test_each_envelope_names_what_the_middleware_must_refuse(rig, mode):
     rig.app_options = mode.options("east.stale_read")

@@ -96,7 +96,7 @@ class Participant:
         try:
             answer = self._answer(envelope, server)
         except BlockedLoopError as error:
-            self.warn(str(error))
+            self._connections.warnings.add(str(error))
             answer = Answer(Outcome.CONFLICT, str(error))
         except ExpiredError:
             answer = Answer(Outcome.ERROR, _EXPIRED, reason=Reason.EXPIRED)

@@ -41,6 +41,9 @@ _OUTSIDERS: Final = """
 SELECT DISTINCT usename FROM pg_stat_activity
 WHERE datname = current_database() AND NOT pg_has_role(usesysid, current_user, '{}')"""
 
+# A middleware that refuses a hazard does not say whether it uses raytx's database.
+_ALLOWS_ALL: Final = HazardRules.of(list(Hazard))
+
 
 class Mistake(NamedTuple):
     found: str
@@ -68,7 +71,10 @@ def mistakes_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistak
 
 def warnings_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistake]:
     """Ask one replica what it has noticed about the app. `mistakes_of` reports any failure."""
-    with suppress(DefiniteError, psycopg.Error, EndpointError), closing(Probe(service)) as probe:
+    with (
+        suppress(DefiniteError, psycopg.Error, EndpointError),
+        closing(Probe(service, rules)) as probe,
+    ):
         reply = probe.send(replace(probe.envelope([]), prepare=None))
         texts = [text for text in reply.warnings if hazard_in(text) not in rules.allowed]
         if service.stays_open:
@@ -82,7 +88,7 @@ def warnings_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistak
 def reach_problem(service: Any) -> str:
     """Return why an envelope would not reach the app and its database now, or ""."""
     try:
-        with closing(Probe(service)) as probe:
+        with closing(Probe(service, _ALLOWS_ALL)) as probe:
             probe.hurry(_REACH_MS_MAX)
             reply = probe.send(replace(probe.envelope([]), prepare=None))
     except psycopg.Error as error:
