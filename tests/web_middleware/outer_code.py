@@ -19,8 +19,8 @@ async def pass_on(sent, call_next):
     return await call_next(sent)
 
 
-def join_inside(site, outer, **options):
-    site.app.add_middleware(Join, engine=site.engine, secret=SECRET, **options)
+def join_inside(site, outer, *, whole_app=False):
+    site.app.add_middleware(Join, engine=site.engine, secret=SECRET, whole_app=whole_app)
     if isinstance(outer, type):
         site.app.add_middleware(outer)
     else:

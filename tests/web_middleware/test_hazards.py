@@ -50,9 +50,7 @@ def test_a_writing_request_cannot_leave_a_session_open(site_of, stack, flushes):
     answer = site.attempt(work, service="east")
     assert_refused(site, answer, "POST /jobs/0")
     check_refusal("east.dropped_write", answer["message"], *[HERE] * flushes)
-    assert statuses(site.raytx.send(request("/jobs/0", "GET"), prepare=None, service="east")) == [
-        200
-    ]
+    assert statuses(site.raytx.send(request("/jobs/0", "GET"), prepare=None)) == [200]
     check_no_warning("dropped_write", site.attempt(work, allows=["dropped_write"])["warnings"])
     assert site.commit() == ["kept"]
 
@@ -94,7 +92,7 @@ def test_skipping_a_middleware_must_be_chosen(site_of, whole_app):
 @pytest.mark.parametrize("fields", [{}, {"refuses": []}, {"checks_keys": True}])
 def test_an_envelope_need_not_ask_for_a_refusal(site_of, fields):
     site = site_of("fastapi psycopg")
-    join_inside(site, pass_on)
+    join_inside(site, pass_on, whole_app=None)
     answer = site.attempt(lambda _: site.execute(note("a")), **fields)
     assert_refused(site, answer, "(pass_on)")
     check_refusal("skipped_middleware", answer["message"])
@@ -138,7 +136,7 @@ def test_a_stale_read_is_refused_only_if_it_cannot_be_corrected(site_of):
 
 @pytest.mark.parametrize("write", ["UPDATE totals SET n = 1", "SELECT add_up()"])
 @pytest.mark.parametrize("stack", STACKS)
-def test_the_write_of_a_get_causes_one_warning_that_names_its_table(url, site_of, stack, write):
+def test_the_write_of_a_get_causes_one_warning_with_its_table(url, site_of, stack, write):
     def get(at, **fields):
         answer = site.raytx.send(
             request(f"/jobs/{at}", "GET"), prepare=None, service="east", **fields

@@ -67,7 +67,7 @@ def test_writes_reads_and_a_failure_share_a_transaction(site_of, call, stack, le
         web.get("/jobs/1")
         with suppress(httpx2.HTTPStatusError):
             web.post("/jobs/0")
-        web.post("/jobs/2", headers={"Idempotency-Key": "k"})
+        web.post("/jobs/2")
 
     site = site_of(stack, {"isolation_level": level})
     statements = note("a"), note("read", "'a'"), note("b", "'a'")

@@ -11,6 +11,7 @@ from sqlalchemy import text
 
 from databases.banks import new_database, sql
 from databases.stacks import NOTES, new_engine
+from hazard_modes import check_refusal
 from raytx.testing.postgres_server import PostgresServer
 from web_middleware.sites import DJANGO_STACKS, STACKS, assert_refused, note
 
@@ -41,6 +42,11 @@ def transaction_on(site, alias):
 
 def advice_for(site):
     return "alias=['east', 'west']" if site.framework == "django" else "engine=[primary, replica]"
+
+
+def assert_stale(site, answer):
+    assert_refused(site, answer, advice_for(site))
+    check_refusal("stale_read", answer["message"])
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -98,7 +104,8 @@ def test_an_unlisted_replica_does_not_see_an_open_transaction(site_of, stack):
     site = site_of(stack)
     assert site.plainly(work) == ["a"]
     assert site.found == [0, 1, 1]
-    assert advice_for(site) in site.attempt(work)["warnings"][0]
+    assert_stale(site, site.attempt(work))
+    site.attempt(work, allows=["stale_read"])
     assert site.commit() == ["a"]
     assert site.found == [0, 1, 1]
 
@@ -116,20 +123,26 @@ def test_an_open_transaction_hides_only_the_tables_that_it_writes(url, site_of, 
 
     sql(url, SCHEMA)
     site = site_of(stack)
-    assert site.run(work) == [2, 0]
+    answer = site.attempt(work)
+    assert_stale(site, answer)
+    assert "the table rest" in answer["message"]
+    site.attempt(work, allows=["stale_read"])
+    assert site.found == [2, 0]
 
 
 @pytest.mark.slow
 def test_a_standby_is_stale_only_if_its_read_cannot_be_repeated(server, site_of):
     with PostgresServer(empty=True, max_prepared_transactions="4") as standby:
         standby.follow(server, synchronous=False)
-        for driver, count in (("psycopg", 1), ("psycopg2", 0)):
+        for driver, count in (("psycopg", 1), ("psycopg2", None)):
             replica = new_engine(standby.url.replace("postgres@", "shop@"), driver)
             site = site_of("flask psycopg", replica=replica)
             answer = site.attempt(lambda _, at=site: at.execute(note("a")) or on_replica(at, COUNT))
             assert site.found == count
-            assert len(answer["warnings"]) == 1 - count
-            assert site.abort() == []
+            if count:
+                assert site.abort() == []
+            else:
+                assert_stale(site, answer)
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -142,20 +155,9 @@ def test_an_unlisted_replica_keeps_its_snapshot(site_of, stack):
             return execute(COUNT).fetchone()[0]
 
     site = site_of(stack)
-    assert site.run(work) == 0
-
-
-def test_a_read_that_cannot_be_corrected_is_not_repeated_for_its_warning(site_of):
-    def work(_):
-        site.execute(note("a"))
-        with transaction_on(site, "west") as execute:
-            execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-            execute(COUNT)
-            return execute("SELECT pg_stat_get_xact_numscans('notes'::regclass)").fetchone()[0]
-
-    site = site_of("flask psycopg")
-    assert len(site.attempt(work)["warnings"]) == 1
-    assert site.found == 1
+    assert_stale(site, site.attempt(work))
+    site.attempt(work, allows=["stale_read"])
+    assert site.found == 0
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -188,14 +190,13 @@ def test_a_read_never_gets_the_rows_of_the_flows_tenant(url, site_of, stack, ten
         CREATE VIEW mine AS SELECT name FROM notes WHERE name = setting('tenant')"""
     sql(url, schema)
     site = site_of(stack)
-    answer = site.attempt(work)
-    assert answer["outcome"] == "prepared"
+    assert_stale(site, site.attempt(work))
+    assert site.attempt(work, allows=["stale_read"])["outcome"] == "prepared"
     assert site.found == []
-    assert any(advice_for(site) in text for text in answer["warnings"])
 
 
 @pytest.mark.parametrize("stack", STACKS)
-def test_a_read_causes_a_warning_if_it_depends_on_another_role(url, site_of, stack):
+def test_a_read_is_refused_if_it_depends_on_another_role(url, site_of, stack):
     def work(query, _):
         site.execute(note("a"))
         with suppress(Exception), transaction_on(site, "west") as execute:
@@ -208,16 +209,15 @@ def test_a_read_causes_a_warning_if_it_depends_on_another_role(url, site_of, sta
     assert site.run(partial(work, COUNT)) == 1
     assert site.abort() == []
     for query in ("SELECT current_user FROM notes", COUNT):
-        answer = site.attempt(partial(work, query))
-        assert answer["outcome"] == "prepared"
+        assert_stale(site, site.attempt(partial(work, query)))
+        site.attempt(partial(work, query), allows=["stale_read"])
         assert site.commit() == ["a"]
         assert not site.found
-        assert any(advice_for(site) in text for text in answer["warnings"])
         sql(url, "ALTER TABLE notes ENABLE ROW LEVEL SECURITY")
 
 
 @pytest.mark.parametrize("stack", STACKS)
-def test_a_read_causes_a_warning_if_it_cannot_be_compared(site_of, stack):
+def test_a_read_is_refused_if_it_cannot_be_compared(site_of, stack):
     def work(query, _):
         site.execute(note("a"))
         with suppress(Exception):
@@ -225,10 +225,9 @@ def test_a_read_causes_a_warning_if_it_cannot_be_compared(site_of, stack):
 
     site = site_of(stack)
     for query in ("SELECT 1 / (1 - count(*)) FROM notes", "TABLE notes FOR UPDATE"):
-        answer = site.attempt(partial(work, query))
-        assert answer["outcome"] == "prepared"
+        assert_stale(site, site.attempt(partial(work, query)))
+        site.attempt(partial(work, query), allows=["stale_read"])
         assert site.abort() == []
-        assert any(advice_for(site) in text for text in answer["warnings"])
 
 
 @pytest.mark.parametrize("stack", STACKS)

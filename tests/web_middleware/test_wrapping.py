@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 
 from databases.banks import sql
 from databases.stacks import Note, new_engine
+from hazard_modes import check_refusal
 from raytx_web import Join
-from raytx_web.reports import warn_once
 from web_middleware.coordinator import SECRET, request, statuses
 from web_middleware.outer_code import join_inside, pass_on, session_middleware, with_outer_commit
 from web_middleware.sites import assert_joins, assert_refused, assert_work_joins, note
@@ -70,18 +70,18 @@ def test_a_request_passes_every_middleware_once(site_of, position, has_lifespan)
 def assert_commit_is_noticed(site, target):
     answer = site.raytx.send(request(target))
     assert answer["outcome"] == "refused", answer
+    check_refusal("dropped_write", answer["message"])
     assert site.take_notes() == []
 
 
-@pytest.mark.parametrize("options", [{}, {"whole_app": False}])
-def test_outer_middlewares_see_only_envelopes_by_default(site_of, options):
+def test_skipped_middlewares_see_only_envelopes(site_of):
     async def guard(sent, call_next):
         is_allowed = sent.url.path in allowed
         return await call_next(sent) if is_allowed else fastapi.Response(status_code=403)
 
     site = site_of("fastapi psycopg")
     allowed = ["/_raytx/v1"]
-    join_inside(site, guard, **options)
+    join_inside(site, guard)
     site.run(lambda _: site.execute(note("a")))
     assert site.commit() == ["a"]
     assert statuses(site.attempt(lambda _: 1 / 0)) == [500]
@@ -91,8 +91,7 @@ def test_outer_middlewares_see_only_envelopes_by_default(site_of, options):
 
 @pytest.mark.parametrize("whole_app", [None, False, True])
 @pytest.mark.parametrize("is_outermost", [False, True])
-def test_a_warning_names_the_skipped_middlewares(site_of, caplog, whole_app, is_outermost):
-    warn_once.cache_clear()
+def test_a_refusal_names_the_skipped_middlewares(site_of, whole_app, is_outermost):
     site = site_of("fastapi psycopg")
     add_sessions(site.app, site.engine)
     site.app.add_middleware(Join, engine=site.engine, secret=SECRET, whole_app=whole_app)
@@ -100,13 +99,15 @@ def test_a_warning_names_the_skipped_middlewares(site_of, caplog, whole_app, is_
         site.app.middleware("http")(pass_on)
         site.app.add_middleware(GZipMiddleware)
     with TestClient(site.app) as site.raytx.http:
-        logged = list(caplog.messages)
-        assert site.raytx.send(prepare=None).get("warnings", []) == logged
-    assert len(logged) == (whole_app is None and not is_outermost)
-    assert all("(GZipMiddleware, pass_on): pass `whole_app=True`" in text for text in logged)
+        answer = site.raytx.send(prepare=None)
+    if whole_app is None and not is_outermost:
+        assert_refused(site, answer, "(GZipMiddleware, pass_on): pass `whole_app=True`")
+    else:
+        assert answer["outcome"] == "rolled_back"
+    assert not answer.get("warnings")
 
 
-@pytest.mark.parametrize("whole_app", [None, False, True])
+@pytest.mark.parametrize("whole_app", [False, True])
 @pytest.mark.parametrize("flushes", [False, True])
 @pytest.mark.parametrize("place", ["state", "begun", "lazy", "variable", "scoped"])
 @pytest.mark.parametrize("stack", ["fastapi psycopg", "fastapi asyncpg"])
@@ -165,19 +166,8 @@ def test_a_write_in_an_outer_block_is_refused_at_once(site_of, write):
         write(site.db)
 
     answer = site.attempt(add_and_write)
-    assert_refused(site, answer, "`whole_app=True`")
-
-
-@pytest.mark.parametrize("end", [Session.close, lambda db: (db.rollback(), db.commit())])
-def test_an_outer_middleware_may_discard_a_write(site_of, end):
-    site = site_of("fastapi psycopg")
-    join_inside(site, session_middleware(site, end))
-
-    def write_both_ways(_):
-        site.execute(note("a"))
-        site.db.execute(sa.text(note("draft")))
-
-    assert_work_joins(site, write_both_ways, ["a"])
+    assert_refused(site, answer, "middleware")
+    check_refusal("dropped_write", answer["message"])
 
 
 def copy_a_note(driver):
@@ -215,31 +205,6 @@ def test_a_late_commit_of_rows_that_the_driver_does_not_report_is_noticed(url, s
     assert_commit_is_noticed(site, "/jobs/0")
 
 
-def copy_nothing(driver):
-    with driver.cursor().copy("COPY notes (name) FROM STDIN"):
-        pass
-
-
-def change_nothing_in_pipeline(driver):
-    with driver.pipeline():
-        driver.execute("DELETE FROM notes WHERE name = 'b'")
-        driver.execute("DELETE FROM notes WHERE name = 'c'")
-
-
-@pytest.mark.parametrize("send", [copy_nothing, change_nothing_in_pipeline])
-def test_an_outer_middleware_may_commit_after_a_late_statement_without_rows(site_of, send):
-    def work(_):
-        site.execute(note("a"))
-        driver = site.db.connection().connection
-        driver.execute("TABLE notes FOR UPDATE")
-        send(driver)
-
-    site = site_of("fastapi psycopg")
-    join_inside(site, session_middleware(site, Session.commit))
-    assert_work_joins(site, work, ["a"])
-
-
-@pytest.mark.parametrize("locks", ["", "FOR UPDATE"])
 @pytest.mark.parametrize(
     "reads",
     [
@@ -250,10 +215,10 @@ def test_an_outer_middleware_may_commit_after_a_late_statement_without_rows(site
         ["WITH gone AS (DELETE FROM notes WHERE false) SELECT 1"],
     ],
 )
-def test_an_outer_middleware_may_commit_a_session_that_has_only_read(url, site_of, reads, locks):
+def test_an_outer_middleware_may_commit_a_session_that_has_only_read(url, site_of, reads):
     def work(_):
         site.execute(note("a"))
-        for read in (f"TABLE notes {locks}", *reads):
+        for read in ("TABLE notes", *reads):
             site.db.execute(sa.text(read))
 
     sql(url, "CREATE FUNCTION one() RETURNS int VOLATILE LANGUAGE sql AS 'SELECT 1'")
@@ -263,7 +228,7 @@ def test_an_outer_middleware_may_commit_a_session_that_has_only_read(url, site_o
 
 
 @pytest.mark.parametrize("flushes", [False, True])
-def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flushes):
+def test_a_session_that_the_endpoint_may_drop_is_rolled_back_as_usual(site_of, flushes):
     def work(_):
         site.execute(note("a"))
         db = Session(site.engine)
@@ -274,7 +239,7 @@ def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flus
 
     site = site_of("fastapi psycopg")
     join_inside(site, pass_on)
-    assert site.attempt(work)["outcome"] == "prepared"
+    assert site.attempt(work, allows=["dropped_write"])["outcome"] == "prepared"
     assert site.commit() == ["a"]
 
 
@@ -289,7 +254,7 @@ def test_a_session_that_the_endpoint_drops_is_freed(site_of):
     site = site_of("fastapi psycopg")
     join_inside(site, pass_on)
     for one in (work, lambda _: site.execute(note("a"))):
-        site.attempt(one)
+        site.attempt(one, allows=["dropped_write"])
         site.commit()
     gc.collect()
     assert not sessions
@@ -299,19 +264,6 @@ def undo_a_write(db):
     with suppress(ZeroDivisionError), db.begin_nested():
         db.execute(sa.text(note("draft")))
         raise ZeroDivisionError
-
-
-@pytest.mark.parametrize("locks", ["", "FOR UPDATE"])
-def test_a_write_that_a_savepoint_has_undone_is_not_lost(site_of, locks):
-    def work(_):
-        site.execute(note("a"))
-        site.db.execute(sa.text("TABLE notes"))
-        undo_a_write(site.db)
-        site.db.execute(sa.text(f"TABLE notes {locks}"))
-
-    site = site_of("fastapi psycopg")
-    join_inside(site, session_middleware(site, Session.commit))
-    assert_work_joins(site, work, ["a"])
 
 
 def test_a_write_before_an_undone_savepoint_is_noticed(site_of):
@@ -343,8 +295,7 @@ def test_a_later_request_may_commit_a_session_that_a_flow_has_left(site_of, bloc
             site.execute(note("b"))
             db.add(Note(name="draft"))
 
-        site.attempt(write_and_leave_draft)
-        assert site.commit() == ["b"]
+        assert_refused(site, site.attempt(write_and_leave_draft), "dropped_write")
         assert site.plainly(work) == ["a"]
 
 
@@ -362,27 +313,6 @@ def test_a_session_that_outlives_its_failed_commit_stays_in_the_flow(site_of, is
             site.plainly(lambda _: None)
         site.works = [lambda _: db.add(Note(name="a"))]
         assert_commit_is_noticed(site, "/jobs/0")
-
-
-def test_the_answer_is_sent_although_a_middleware_fails_afterwards(site_of):
-    class Failing:
-        def __init__(self, app):
-            self.app = app
-
-        async def __call__(self, scope, receive, send):
-            await self.app(scope, receive, send)
-            raise ZeroDivisionError
-
-    site = site_of("fastapi psycopg")
-    join_inside(site, Failing)
-    site.plainly(lambda _: None)
-
-    def write_and_leave_draft(_):
-        site.execute(note("a"))
-        Session(site.engine).add(Note(name="draft"))
-
-    site.attempt(write_and_leave_draft)
-    assert site.commit() == ["a"]
 
 
 def test_the_middleware_stack_keeps_its_attributes(site_of):

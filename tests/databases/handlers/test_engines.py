@@ -125,9 +125,9 @@ def test_the_tasks_of_a_handler_take_turns(url, steps_of, driver):
     assert steps.commit() == ["a", "b", "c"]
 
 
-def test_other_threads_use_the_engine_as_before(url, steps_of):
+def test_other_threads_use_the_engine_as_before_if_the_app_allows_it(url, steps_of):
     engine = new_engine(url, "psycopg")
-    steps = steps_of(service_on(engine))
+    steps = steps_of(service_on(engine), HazardRules.of(["outside_write"]))
     with ThreadPoolExecutor() as web:
 
         def write_in_both_threads(_):

@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 from databases.banks import sql
 from databases.stacks import AsyncOrm, Plain, new_engine, service_on
 from django_setup import set_up_django
+from hazard_modes import check_refusal
 from raytx import Abort, DjangoService, Refused
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.concurrency import turns
@@ -114,12 +115,18 @@ def test_a_service_chooses_whether_settings_outlast_commits(
     steps.run(lambda db: commit(db, TENANT, NOTE("a")) or commit(db, TENANT, NOTE("b")))
     steps.run(lambda db: commit(db, NOTE("c")))
     assert not steps.shared.warnings
-    steps.run(lambda db: commit(db, TENANT) or commit(db, NOTE("d")))
-    assert steps.commit() == ["aX", "bX", "c", "dX" if outlasts else "d"]
-    assert len(steps.shared.warnings) == (outlasts is None)
-    for warning in steps.shared.warnings:
-        assert "my.tenant" in warning
-        assert "test_one_transaction.py, line" in warning
+
+    def note_after_commit(db):
+        commit(db, TENANT)
+        commit(db, NOTE("d"))
+
+    if outlasts is None:
+        message = steps.attempt(note_after_commit).message
+        check_refusal("ended_setting", message, "my.tenant", "test_one_transaction.py, line")
+    else:
+        steps.run(note_after_commit)
+        assert steps.commit() == ["aX", "bX", "c", "dX" if outlasts else "d"]
+    assert not steps.shared.warnings
 
 
 def test_only_committed_settings_of_db_outlast_their_transaction(url, steps_of):

@@ -37,6 +37,7 @@ from databases.stacks import (
 )
 from django_setup import set_up_django
 from raytx import DjangoService
+from raytx.hazards.rules import HazardRules
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
@@ -71,7 +72,9 @@ def test_flask_sqlalchemy(url, steps_of):
 @pytest.mark.parametrize("kind", [Orm, AsyncOrm])
 @pytest.mark.parametrize("inside", [nullcontext, lambda db: Session(bind=db.connection())])
 def test_the_handlers_session_and_one_that_is_bound_to_it(url, steps_of, kind, inside):
-    compare_sessions(steps_of(kind(url)), sessionmaker(new_engine(url, "psycopg")), inside)
+    # The random calls may close the bound session without a commit.
+    steps = steps_of(kind(url), HazardRules.of(["dropped_write"]))
+    compare_sessions(steps, sessionmaker(new_engine(url, "psycopg")), inside)
 
 
 def test_psycopg(url, steps_of):
@@ -112,11 +115,12 @@ def test_tasks_row_locks_local_settings_and_the_drivers_own_blocks(url, steps_of
 
     sql(url, PURSES)
     engine = new_engine(url, driver)
-    steps = steps_of(service_on(engine))
+    steps = steps_of(service_on(engine, settings_outlast_commits=False))
     seeds = SEEDS[DRIVERS.index(driver) :: len(DRIVERS)]
     compare(steps, lambda groups: without_raytx(partial(run, groups)), run, units_of, seeds)
 
 
 def test_the_comparison_notices_a_session_that_does_not_join(url, steps_of):
+    steps = steps_of(Orm(url), HazardRules.of(["outside_write"]))
     with pytest.raises(AssertionError, match="note"):
-        compare_sessions(steps_of(Orm(url)), sessionmaker(new_engine(url, "psycopg")))
+        compare_sessions(steps, sessionmaker(new_engine(url, "psycopg")))

@@ -18,9 +18,11 @@ from sqlalchemy.orm import Session
 from databases.banks import sql
 from databases.stacks import DRIVERS, Note, Plain, new_engine, service_on
 from django_setup import set_up_django
+from hazard_modes import check_refusal
 from postgres_storage.pgbouncer import pgbouncer
 from raytx import DjangoService
 from raytx.actors.runtime.databases.protocol.jobs import Answer, FailureCause
+from raytx.lending.app_errors import HazardError
 
 NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))".format
 TENANT = "SET LOCAL my.tenant = '{}'".format
@@ -63,7 +65,9 @@ def test_the_settings_of_db_apply_to_the_whole_step(url, steps_of):
         db.commit()
         run(db, NOTE("e"))
 
-    (steps := steps_of(service_on(engine := new_engine(url, "psycopg")))).run(work)
+    engine = new_engine(url, "psycopg")
+    steps = steps_of(service_on(engine, settings_outlast_commits=False))
+    steps.run(work)
     assert steps.commit() == ["aX", "bY", "cX", "dX", "e"]
     assert "my.tenant of the handler's `db`" in steps.shared.warnings[0]
 
@@ -205,7 +209,8 @@ def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
         db.execute(NOTE("c"))
         db.commit()
 
-    steps = steps_of(Plain(url))
+    (service := Plain(url)).settings_outlast_commits = False
+    steps = steps_of(service)
     steps.run(work)
     with psycopg.connect(url) as plain:
         rows = steps.commit()
@@ -248,17 +253,17 @@ def test_a_rollback_around_a_commit_is_refused_if_it_may_undo_writes(url, steps_
 
 
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
-def test_a_table_lock_after_the_snapshot_causes_a_warning(url, steps_of, level):
-    """Services of release 0.4.0 take such locks, and may not depend on the snapshot."""
+def test_a_table_lock_after_the_snapshot_is_refused(url, steps_of, level):
     steps = steps_of(service_on(new_engine(url, "psycopg"), transaction_isolation=level))
     # Without raytx, these would not be protected either.
     steps.run(lambda db: run(db, "SELECT '; lock notes'", "LOCK notes"))
     steps.run(lambda db: run(db, "LOCK notes IN ACCESS SHARE MODE"))
     assert not steps.shared.warnings
-    steps.run(lambda db: run(db, TENANT("X"), "/* first */ LOCK notes", NOTE("a")))
-    assert steps.commit() == ["aX"]
-    warned = ["LOCK TABLE cannot protect" in warning for warning in steps.shared.warnings]
-    assert warned == ([] if level == "READ COMMITTED" else [True])
+    answer = steps.attempt(lambda db: run(db, TENANT("X"), "/* first */ LOCK notes", NOTE("a")))
+    if level == "READ COMMITTED":
+        assert steps.commit() == ["aX"]
+    else:
+        check_refusal("late_lock", answer.message, "LOCK TABLE cannot protect")
 
 
 @pytest.mark.parametrize("error", ["division_by_zero", "lock_not_available"])
@@ -314,7 +319,7 @@ def django(*statements):
         connections["east"].cursor().execute(statement)
 
 
-def test_djangos_outermost_block_is_a_transaction(site):
+def test_djangos_outermost_block_is_a_transaction(site, steps_of):
     def work(_):
         for savepoint in (True, False):
             with transaction.atomic("east", savepoint, durable=True):
@@ -334,8 +339,10 @@ def test_djangos_outermost_block_is_a_transaction(site):
 
     work(None)
     rows = site.take_notes()
-    site.run(work)
-    assert site.commit() == rows == ["a0X", "a1X", "b0", "b1", "c", "d", "eY", "fY"]
+    site.service.settings_outlast_commits = False
+    steps = steps_of(site.service)
+    steps.run(work)
+    assert steps.commit() == rows == ["a0X", "a1X", "b0", "b1", "c", "d", "eY", "fY"]
 
 
 def test_a_failed_callback_stops_those_of_its_block_unless_it_is_robust(site):
@@ -374,7 +381,11 @@ def write_and_close():
 
 
 def write_in_a_thread():
-    thread = Thread(target=write_and_close)
+    def write_quietly():
+        with suppress(HazardError):
+            write_and_close()
+
+    thread = Thread(target=write_quietly)
     thread.start()
     thread.join()
 
@@ -415,12 +426,9 @@ def test_django_code_that_cannot_join_fails_for_good(site, misuse, words):
         lambda: asyncio.run(asyncio.to_thread(write_and_close)),
     ],
 )
-def test_a_handlers_own_thread_still_writes_outside_its_step_but_with_a_warning(site, write):
-    site.run(lambda _: write())
-    assert site.abort() == ["a"]
-    (warning,) = site.shared.warnings
-    assert "writes outside its step" in warning
-    assert "test_transaction_ends.py, line" in warning
+def test_a_handlers_own_thread_cannot_write_outside_its_step(site, write):
+    assert_refused(site.attempt(lambda _: write()), "writes outside its step")
+    assert site.abort() == []
 
 
 def test_a_pool_that_a_handler_has_started_may_still_write_for_others(site):

@@ -138,9 +138,7 @@ def test_a_sleeper_is_parked_and_continues_after_a_deploy(tmp_path, way):
             assert client.query("counter", "n").answer() == 2
 
 
-def test_a_mistake_that_a_sleeper_has_caught_earlier_replays_after_it_is_no_longer_allowed(
-    tmp_path,
-):
+def test_a_mistake_that_a_sleeper_has_caught_replays_when_it_is_no_longer_allowed(tmp_path):
     async def early(tx, _given):
         with suppress(StepError):
             await tx.step("gateway.fail", 1)
