@@ -104,7 +104,7 @@ class Message(BaseModel):
 class Result(BaseModel):
     """Base of results: unknown fields are ignored, since stored votes outlive a deployment.
 
-    An earlier version can therefore still read a vote to which a later version has added a field.
+    Code that is rolled back can therefore still read a vote to which newer code has added a field.
     """
 
     model_config = ConfigDict(extra="ignore", frozen=True)

@@ -248,8 +248,8 @@ def _previous_code(place: Place, record: DeploymentRecord) -> DeployedCode:
     code = fetch_code(place, record.previous_code)
     if code is None or not code.files:
         raise config_error(
-            f"--previous: the deployment on {place.data} has no copy of an earlier release: check "
-            "out or install that release, and deploy it as usual"
+            f"--previous: the deployment on {place.data} has no copy of an earlier deploy: check "
+            "out or install that code, and deploy it as usual"
         )
     return code
 

@@ -319,14 +319,14 @@ def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_a_client_finds_the_copy_of_an_app_that_has_an_old_import_name(tmp_path: Path) -> None:
-    shop = tmp_path / "project/actors/trips.py"
+def test_a_client_finds_the_copy_of_an_app_whose_source_is_gone(tmp_path: Path) -> None:
+    shop = tmp_path / "project/travel/trips.py"
     shop.parent.mkdir(parents=True)
     shop.write_text(APP)
     client = """
 from raytx.deploy.connection.attachment import app_to_start, place_at
 assert app_to_start(place_at("data"), None, None)[2]
 """
-    with supervised(shop.parent, tmp_path / "data", "actors.trips:app"):
+    with supervised(shop.parent, tmp_path / "data", "travel.trips:app"):
         shop.unlink()
     subprocess.run([sys.executable, "-c", client], check=True, cwd=tmp_path)
