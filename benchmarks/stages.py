@@ -73,7 +73,7 @@ class Stages:
         self._stores = stores
         self._saga = stores.app.saga("place_order")
         self._core = Coordinator(
-            {(saga.name, saga.version): saga for saga in stores.app.sagas},
+            {(saga.name, saga.version): saga for saga in stores.app.flows},
             open_max=OPEN_MAX,
             serializable=stores.app.serializable,
             limit=thread_limit(),

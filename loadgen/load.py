@@ -135,7 +135,7 @@ class LoadSession:
         notes = [] if plan.arrivals is None else list(plan.arrivals.notes)
         if not self._all_ended or audited.open or placed.tally.orders.outcomes[Answer.UNKNOWN]:
             notes += explain_open_orders(place_at(plan.data), prepared.workload.run, placed.tally)
-        if any(saga.is_flow for saga in deployment.app.sagas):
+        if any(saga.is_flow for saga in deployment.app.flows):
             notes += describe_children(place_at(plan.data), prepared.workload.run)
         if not self._all_ended:
             notes.append("transactions of the run were still open when it was audited")

@@ -90,7 +90,7 @@ def _make_app(saga_app: App, run: Any, version: int) -> App:
         business_key=shop.place_order.business_key,
         example=sample_order,
     )
-    flows = [place_order, *saga_app.sagas]
+    flows = [place_order, *saga_app.flows]
     return App(services=saga_app.services, flows=flows, opening=OPENING)
 
 

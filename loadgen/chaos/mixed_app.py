@@ -9,7 +9,7 @@ def _with_lists(shop: App) -> App:
     lists = list_append.app
     return App(
         services=[*shop.services, *lists.services],
-        flows=[*shop.sagas, *lists.sagas],
+        flows=[*shop.flows, *lists.flows],
         opening=shop.opening,
     )
 

@@ -14,7 +14,7 @@ def styles_of(app: App) -> JsonStyles:
         for service in app.services
         for name, operation in getattr(service, "bound", {}).items()
     }
-    for saga in app.sagas:
+    for saga in app.flows:
         models[saga_source(saga.name, saga.version, "input")] = saga.input
         models[saga_source(saga.name, saga.version, "value")] = value_model(saga)
     return JsonStyles({source: style_of(model) for source, model in models.items()})

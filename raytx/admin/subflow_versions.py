@@ -10,10 +10,10 @@ from raytx.orchestrator.errors import invalid_input
 def check_pin(app: App, name: str, version: int) -> None:
     """A pin on `undo` needs no check, because a shard passes over a version that cannot run."""
     undo = undo_of(app.by_service.get(name))
-    do = next((one for one in app.sagas if (one.name, one.version) == (name, version)), None)
+    do = next((one for one in app.flows if (one.name, one.version) == (name, version)), None)
     if undo is None or not isinstance(do, Flow):
         return
-    lacking = [_lacking(do.value_type, one.input) for one in app.sagas if one.name == undo.name]
+    lacking = [_lacking(do.value_type, one.input) for one in app.flows if one.name == undo.name]
     if all(lacking):
         raise invalid_input(
             f"version: nothing could undo version {version} of {name}, whose value lacks the field "

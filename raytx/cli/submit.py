@@ -225,7 +225,7 @@ def _progress(
     client: Client, submission: Submission, handle: Handle, timeout_s: float | None
 ) -> Outcome | Waiting:
     """Wait until the transaction has an outcome or starts a sleep that is too long to wait for."""
-    flows = (saga.name for saga in client.deployment.app.sagas if isinstance(saga, Flow))
+    flows = (saga.name for saga in client.deployment.app.flows if isinstance(saga, Flow))
     if (submission.at or submission.saga in flows) and timeout_s is None:
         while (wait := handle.waiting().answer()) is not None:
             left_s = wait.until.timestamp() - time.time()
@@ -376,7 +376,7 @@ def read_submissions(
     meant for `saga`, or for the app's first saga if `saga` is not given. A key that could be
     mistaken for another key is refused, unless `is_known` returns true for it.
     """
-    default = saga or app.sagas[0].name
+    default = saga or app.flows[0].name
     for line, value in read_documents(stream):
         try:
             submission = _submission(line, value, app, default)

@@ -302,7 +302,7 @@ def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[S
     The transaction's own version comes first if it is known, followed by the others, newest first.
     """
     name, version = (name, None) if stored is None else (stored.begun.saga, stored.begun.version)
-    found = [saga for saga in app.sagas if name in ("", saga.name)]
+    found = [saga for saga in app.flows if name in ("", saga.name)]
     return sorted(found, key=lambda saga: (saga.version != version, -saga.version))
 
 

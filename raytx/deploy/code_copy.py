@@ -631,7 +631,7 @@ def _steps_of(app: App) -> dict[str, list[StepShape]]:
         f"{saga.name} {saga.version}": [
             StepShape(step.name, step.service, step.operation) for step in saga.steps
         ]
-        for saga in app.sagas
+        for saga in app.flows
     }
 
 

@@ -97,7 +97,7 @@ class ApiPages:
 
     @cached_property
     def _document(self) -> Json:
-        return openapi_document(newest(self._app.sagas), self._app)
+        return openapi_document(newest(self._app.flows), self._app)
 
 
 def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
@@ -105,7 +105,7 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
 
     The document's paths are relative to the server's base path.
     """
-    events = _events(app.sagas if app else sagas.values())
+    events = _events(app.flows if app else sagas.values())
     queries = _queries(app)
     models, schemas = _model_schemas(
         [

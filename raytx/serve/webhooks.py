@@ -131,7 +131,7 @@ class Webhooks:
 
     @property
     def sockets_max(self) -> int:
-        sagas = {saga.name for saga in self._client.deployment.app.sagas}
+        sagas = {saga.name for saga in self._client.deployment.app.flows}
         return SENDING_MAX * len(sagas if ALL_SAGAS in self._receivers else self._receivers)
 
     async def __aenter__(self) -> Self:

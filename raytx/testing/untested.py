@@ -36,7 +36,7 @@ class Untested:
         sagas = [app.saga(name) for name in self._ran]
         self._family = {member.name for saga in sagas for member in family_of(app, saga)}
         self._used = {service for saga in sagas for service in services_of(app, saga)}
-        self._names = list(dict.fromkeys(saga.name for saga in app.sagas))
+        self._names = list(dict.fromkeys(saga.name for saga in app.flows))
         self._is_whole = done.is_whole_app and not plan.sweep_run
 
     def reasons(self) -> Iterator[tuple[str, str]]:

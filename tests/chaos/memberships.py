@@ -75,7 +75,7 @@ fees = Fees()
 app = App(
     services=[*shop.app.services, fees],
     flows=[
-        *shop.app.sagas,
+        *shop.app.flows,
         Flow(name="renewal", input=Month, run=renew, services=[fees]),
         Flow(name="enrol", input=Everyone, run=enrol, services=[]),
     ],

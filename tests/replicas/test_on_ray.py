@@ -35,7 +35,7 @@ from tallies import Order, app as old, services
 async def nap(tx, order):
     await tx.sleep(timedelta(days=1))
 
-app = App(services, [*old.sagas, Flow(name="nap", input=Order, run=nap, services=services)])
+app = App(services, [*old.flows, Flow(name="nap", input=Order, run=nap, services=services)])
 """
 WITH_MIGRATION = """
 def to_cents(key, value):

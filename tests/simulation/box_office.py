@@ -241,7 +241,7 @@ class BoxOffice(Driven):
     def deploy(self, *versions: int) -> None:
         """Restart with these versions of `book` and `refund`. Only version 1 has bugs."""
         subflow = self.app.by_service["book"]
-        others = [flow for flow in self.app.sagas if flow.name not in ("book", "refund")]
+        others = [flow for flow in self.app.flows if flow.name not in ("book", "refund")]
         children = [
             replace(child, version=version, run=child.run if version == 1 else FIXES[child.name])
             for child in subflow.raytx_flows

@@ -140,7 +140,7 @@ def app_running(run: Callable, added: list[Service], rollback_order: RollbackOrd
     return replace(
         generated.app,
         services=flow.services,
-        flows=[flow, *generated.app.sagas[1:]],
+        flows=[flow, *generated.app.flows[1:]],
         schedules=[replace(generated.hourly, saga=flow)],
     )
 

@@ -11,4 +11,4 @@ def app_of(function, *others) -> App:
     parent = Flow(
         name="parent", input=Entry, run=function, services=[ledger, seats], example=club.example
     )
-    return App(services=[ledger, seats], flows=[parent, *others, *club.app.sagas])
+    return App(services=[ledger, seats], flows=[parent, *others, *club.app.flows])

@@ -262,7 +262,7 @@ def plan_of(
     begun = stored.begun
     serializable = app.serializable
     saga = next(
-        (saga for saga in app.sagas if (saga.name, saga.version) == (begun.saga, begun.version)),
+        (saga for saga in app.flows if (saga.name, saga.version) == (begun.saga, begun.version)),
         None,
     )
     if stored.flow is None:

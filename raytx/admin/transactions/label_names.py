@@ -34,7 +34,7 @@ def unknown_label(
         known = set(stored)
         is_complete = bool(stored)
     else:
-        shown = [_names_of_example(saga) for saga in found.sagas if saga.labels is not None]
+        shown = [_names_of_example(saga) for saga in found.flows if saga.labels is not None]
         known = set(stored).union(*shown)
         is_complete = is_hint or all(shown)
     for name in missing:

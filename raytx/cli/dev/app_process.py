@@ -169,7 +169,7 @@ def _introduce(run: DevRun, app: App, databases: list[str]) -> None:
 
 def _examples(folder: DevFolder, app: App) -> Iterator[str]:
     data = "" if folder.typed == DATA_DEFAULT else f" --data {shlex.quote(str(folder.typed))}"
-    for flow in app.sagas:
+    for flow in app.flows:
         # The flow may have no example, or one that cannot be written as JSON.
         with suppress(RaytxError, ValueError):
             example = shlex.quote(app.saga(flow.name).sample(0).model_dump_json(by_alias=True))

@@ -429,7 +429,7 @@ class _Worker:
                 service.check_settings()
             for database in app.databases.values():
                 database.check_database()
-        shapes = {name: shape_of(saga) for name, saga in newest(app.sagas).items()}
+        shapes = {name: shape_of(saga) for name, saga in newest(app.flows).items()}
         workers = worker_counts(app)
         rules = input_rules_of(app, self._app_path)
         return Outline(VERSION, list(app.by_service), shapes, self._definitions, workers, rules)

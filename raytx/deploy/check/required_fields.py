@@ -54,7 +54,7 @@ def _input_of(saga: str) -> str:
 
 
 def _caller_models(app: App) -> Iterator[tuple[str, type[BaseModel]]]:
-    for name, saga in newest(app.sagas).items():
+    for name, saga in newest(app.flows).items():
         yield _input_of(name), saga.input
         if isinstance(saga, Flow):
             for event in saga.events:

@@ -201,7 +201,7 @@ class FurtherRuns:
 
     def _try_other_orders(self) -> None:
         """Search one branch for each order of the flows, and repeat it as long as that helps."""
-        listed = tuple(saga for saga in self._app.sagas if saga.example)
+        listed = tuple(saga for saga in self._app.flows if saga.example)
         orders = deque(dict.fromkeys([listed, listed[::-1]]) if len(listed) > 1 else ())
         known = set(orders)
         vain = 0

@@ -22,6 +22,6 @@ class Lenient(BaseModel):
 @pytest.mark.parametrize("model", [None, Varied, Lenient, Letters, Strange, Transaction])
 async def test_the_document_is_valid_openapi(client, model):
     if model is not None:
-        sagas = [Saga(name="one", input=model, steps=shop.sagas[0].steps)]
+        sagas = [Saga(name="one", input=model, steps=shop.flows[0].steps)]
         client.deployment.app = SimpleNamespace(sagas=sagas, services=[])
     validate((await caller(client).get("/openapi.json")).json())

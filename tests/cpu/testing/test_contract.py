@@ -285,7 +285,7 @@ def test_explicit_requests_and_an_opening_are_used():
 
 def test_an_operation_that_no_example_reaches_is_reported():
     (report,) = check_app(
-        App(app.services, [s for s in app.sagas if s.name != "return_items"], app.opening),
+        App(app.services, [s for s in app.flows if s.name != "return_items"], app.opening),
         services=["inventory"],
         examples=2,
         cases=2,
@@ -318,7 +318,7 @@ def test_callbacks_of_the_garbage_collector_are_ignored():
 
 
 def test_an_aborted_opening_is_an_error():
-    twice = App(app.services, app.sagas, [*app.opening, app.opening[1]])
+    twice = App(app.services, app.flows, [*app.opening, app.opening[1]])
     says = "opening transaction 2 was aborted: place_order: reserve answered NO DUPLICATE_ORDER"
     with pytest.raises(DefiniteError, match=says):
         check_app(twice)

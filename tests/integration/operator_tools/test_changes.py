@@ -96,7 +96,7 @@ def test_the_feed_has_each_commit_with_its_content(
 
 
 def test_a_follower_gets_the_results_of_locking_steps(tmp_path) -> None:
-    saga = next(one for one in serializable_shop.sagas if one.name == "place_order")
+    saga = next(one for one in serializable_shop.flows if one.name == "place_order")
     with connect(tmp_path / "data", app=serializable_shop, in_process=True) as client:
         for name, data in serializable_shop.opening_inputs():
             client.submit(name, data).outcome(WAIT_S)

@@ -182,7 +182,7 @@ def test_every_search_gets_a_turn_however_short_the_time() -> None:
     [(None, "no flow with an example"), (lambda _: sys.exit(0), "SystemExit: 0")],
 )
 def test_an_app_that_was_not_tested_does_not_pass(example, message) -> None:
-    untested = replace(app, flows=[replace(one, example=example) for one in app.sagas])
+    untested = replace(app, flows=[replace(one, example=example) for one in app.flows])
     with patch("simulation.trips.untested", untested, create=True):
         result = CliRunner().invoke(cli, ["test", "simulation.trips:untested", "--only=simulator"])
     assert result.exit_code == 2

@@ -92,7 +92,7 @@ def test_an_explicit_app_is_remembered_and_causes_no_note(up: Callable[..., Any]
 
 
 def test_an_app_that_cannot_be_imported_is_refused_with_the_reason(tmp_path: Path) -> None:
-    local_app = App(services=inn.app.services, flows=inn.app.sagas)
+    local_app = App(services=inn.app.services, flows=inn.app.flows)
     connect(tmp_path, app=local_app, in_process=True).close()
     result = CliRunner().invoke(cli, ["up", "--data", str(tmp_path)])
     assert result.exit_code == 2

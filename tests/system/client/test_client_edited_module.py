@@ -116,7 +116,7 @@ def module_of(source: str) -> Any:
 
 def deployed_shapes(source: str) -> dict[str, Shape]:
     app: App = module_of(source).app
-    return {saga.name: shape_of(saga) for saga in app.sagas}
+    return {saga.name: shape_of(saga) for saga in app.flows}
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from raytx import DefiniteError
 from raytx.actors.bank import app as bank
 from raytx.orchestrator.application.app import App
 from raytx.client.locate import named_app
-app = App(services=bank.services, flows=bank.sagas)
+app = App(services=bank.services, flows=bank.flows)
 """
 TELL = """
 try:

@@ -150,7 +150,7 @@ class SmallDeployment:
             "services": [],
             "shards": shards,
             "gateway": self.gateway.address,
-            "input_shapes": {saga.name: shape_of(saga) for saga in app.sagas},
+            "input_shapes": {saga.name: shape_of(saga) for saga in app.flows},
         }
         self.record = DeploymentRecord(**(record | more))
         self.directory.write_record(self.record)

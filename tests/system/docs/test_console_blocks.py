@@ -31,7 +31,7 @@ async def place(tx: Tx, order: Order) -> None:
     tx.after_commit("shipping.ship", order.order_id)
 
 order = Flow(name="place_order", input=Order, run=place, services=[Shipping()])
-app = App([*order.services, *approvals.app.services], [order, *approvals.app.sagas])
+app = App([*order.services, *approvals.app.services], [order, *approvals.app.flows])
 """
 
 

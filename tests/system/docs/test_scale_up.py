@@ -29,7 +29,7 @@ def test_accounts_move_amid_payments_and_sleepers(recipe, tmp_path):
     def started(*counts):
         app = recipe.make_app(*counts)
         options = {"input": recipe.Account, "services": app.services, "events": [go]}
-        sagas = [*app.sagas, Flow(name="slow", run=pay_twice, **options)]
+        sagas = [*app.flows, Flow(name="slow", run=pay_twice, **options)]
         return connect(tmp_path, app=App(app.services, sagas), in_process=True)
 
     def codes(sagas, owners, amount=1):

@@ -392,7 +392,7 @@ async def test_connections_are_closed_at_the_end(log, receiver):
 
 @pytest.mark.parametrize(
     ("names", "sagas"),
-    [([], 0), (["open_books"], 1), (["*", "open_books"], len({one.name for one in shop.sagas}))],
+    [([], 0), (["open_books"], 1), (["*", "open_books"], len({one.name for one in shop.flows}))],
 )
 def test_the_app_counts_the_sockets_of_every_saga_with_a_url(client, names, sagas):
     app = create_app(

@@ -283,7 +283,7 @@ def test_the_app_ships_four_services_and_three_sagas():
         "shipping",
         "notification",
     ]
-    assert list(dict.fromkeys(saga.name for saga in app.sagas)) == [
+    assert list(dict.fromkeys(saga.name for saga in app.flows)) == [
         "place_order",
         "return_items",
         "open_books",

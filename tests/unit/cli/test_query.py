@@ -51,7 +51,7 @@ class Client:
 @pytest.fixture(autouse=True)
 def deployment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(options, "Client", Client)
-    monkeypatch.setattr(options, "attach", lambda data: data)
+    monkeypatch.setattr(options, "attach", lambda data, _app: data)
 
 
 def run(*arguments: str) -> Any:

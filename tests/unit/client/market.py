@@ -159,6 +159,7 @@ class Market:
             record=SimpleNamespace(services=list(app.by_service), json_styles=NO_STYLES),
             input_shapes={},
             current_input_shapes=dict,
+            check_may_submit=lambda: None,
         )
         with patch.object(client_module, "open_connection", lambda _: self.connection):
             self.client = Client(deployment)

@@ -32,6 +32,7 @@ def client_of(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Client]
         settings=Settings(),
         input_shapes=None,
         current_input_shapes=dict,
+        check_may_submit=lambda: None,
         detach=lambda: None,
     )
 

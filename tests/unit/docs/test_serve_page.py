@@ -17,7 +17,7 @@ def test_the_manual_lists_every_route() -> None:
         (method, re.sub(r"\{\w+\}", "{}", path.partition("?")[0]))
         for method, path in re.findall(r"`(GET|POST) (/v1/[^`]+)`", PAGE)
     }
-    paths = openapi_document(newest(shop.sagas), shop)["paths"]
+    paths = openapi_document(newest(shop.flows), shop)["paths"]
     # The OpenAPI document has a separate path for each flow, event, service and query.
     variable = re.compile(
         r"(?:(?<=/flows/)|(?<=/events/)|(?<=/services/)|(?<=/queries/))\w+|\{\w+\}"

@@ -18,14 +18,14 @@ def references(document):
 
 
 def test_every_reference_leads_to_a_schema():
-    document = openapi_document(newest(shop.sagas))
+    document = openapi_document(newest(shop.flows))
     assert references(document)
     assert references(document) <= document["components"]["schemas"].keys()
 
 
 def test_every_saga_has_an_input_schema():
-    document = openapi_document(newest(shop.sagas))
-    for saga in shop.sagas:
+    document = openapi_document(newest(shop.flows))
+    for saga in shop.flows:
         operation = document["paths"][f"/v1/flows/{saga.name}/transactions"]["post"]
         (content,) = operation["requestBody"]["content"].values()
         assert content["schema"]
@@ -61,7 +61,7 @@ async def test_the_docs_page_needs_no_token_and_lists_every_route(client):
 
 def test_patterns_and_defaults_are_kept_as_far_as_tools_accept_them():
     sagas = {
-        model.__name__: Saga(name="one", input=model, steps=shop.sagas[0].steps)
+        model.__name__: Saga(name="one", input=model, steps=shop.flows[0].steps)
         for model in (Letters, Varied)
     }
     schemas = openapi_document(sagas)["components"]["schemas"]

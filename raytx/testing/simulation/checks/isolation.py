@@ -155,7 +155,7 @@ def anomalies(
     world: World, records: Sequence[StoredRecord], states: States, kept: Container[str]
 ) -> Iterator[str]:
     """Check the transactions of the list-append workload, if the app includes that workload."""
-    names = {saga.name for saga in world.app.sagas if issubclass(saga.input, Operations)}
+    names = {saga.name for saga in world.app.flows if issubclass(saga.input, Operations)}
     begun = [stored.record for stored in records if isinstance(stored.record, Begun)]
     committed = {
         txn for txn, decided in world.decisions.items() if decided.decision is Decision.COMMIT

@@ -112,7 +112,7 @@ def prelude(before: Before, count: int) -> Crowd:
 
 
 def flows_with_examples(workload: Workload) -> list[str]:
-    return [name for name, saga in newest(workload.app.sagas).items() if saga.example is not None]
+    return [name for name, saga in newest(workload.app.flows).items() if saga.example is not None]
 
 
 def shortest(flow: str, failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialResult:

@@ -22,7 +22,7 @@ from simulation.starting_apps import ADA, app_of
 NEW_YEAR = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-series = App(services=[ledger, seats], flows=club.app.sagas)
+series = App(services=[ledger, seats], flows=club.app.flows)
 
 
 async def start_booking(tx: Tx, entry: Entry) -> None:

@@ -120,7 +120,7 @@ def test_a_pause_in_a_debugger_expires_nothing(tmp_path: Path) -> None:
         assert output.endswith("COMMITTED [0, 0, 0, 0]\n"), output
 
 
-@pytest.mark.parametrize("deployed", [lambda: app, lambda: App(app.services, app.sagas)])
+@pytest.mark.parametrize("deployed", [lambda: app, lambda: App(app.services, app.flows)])
 def test_commands_work_beside_the_program(tmp_path: Path, deployed) -> None:
     def raytx(*arguments: str) -> dict:
         result = CliRunner().invoke(cli, [*arguments, "--data", str(tmp_path), "--json"])
@@ -147,7 +147,7 @@ def test_commands_never_signal_the_program(tmp_path: Path, command: str) -> None
 
 
 def test_a_command_that_needs_the_models_says_why_it_lacks_them(tmp_path: Path) -> None:
-    with connect(tmp_path, app=App(app.services, app.sagas), in_process=True):
+    with connect(tmp_path, app=App(app.services, app.flows), in_process=True):
         for command in (["query", "rooms", "booked"], ["audit"]):
             result = CliRunner().invoke(cli, [*command, "--data", str(tmp_path), "--json"])
             assert "other programs cannot import it" in result.output

@@ -25,7 +25,7 @@ from unit.testing.parcels import Carrier, Parcel, Register, Verdict, app, app_of
 
 PARCEL = Parcel(to="Cork")
 YES = Verdict(approved=True)
-SENT = given(app).submitted(app.sagas[0], PARCEL)
+SENT = given(app).submitted(app.flows[0], PARCEL)
 
 
 def findings_of(checked) -> list:

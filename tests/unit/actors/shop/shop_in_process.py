@@ -55,7 +55,7 @@ class Shop:
             for service in app.services
         }
         self.core = Coordinator(
-            {(saga.name, saga.version): saga for saga in app.sagas},
+            {(saga.name, saga.version): saga for saga in app.flows},
             open_max=1_000,
             services=app.by_service,
             serializable=app.serializable,

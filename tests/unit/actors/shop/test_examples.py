@@ -54,7 +54,7 @@ def test_an_invalid_example_is_reported_at_first_use(made: Saga, says: str) -> N
     ],
 )
 def test_invalid_opening_transactions_are_reported_at_first_use(opening, says: str) -> None:
-    made = App(app.services, app.sagas, opening)
+    made = App(app.services, app.flows, opening)
     with pytest.raises(DefiniteError, match=says) as caught:
         made.opening_inputs()
     assert caught.value.code == "E_SAGA_DEFINITION"
@@ -62,7 +62,7 @@ def test_invalid_opening_transactions_are_reported_at_first_use(opening, says: s
 
 def test_the_shipped_examples_are_valid_and_distinct_inputs() -> None:
     assert [made.name for made, _ in app.opening_inputs()] == ["open_books", "place_order"]
-    for made in app.sagas:
+    for made in app.flows:
         encoded = [made.encode_input(made.sample(number)) for number in range(64)]
         assert len(set(encoded)) == 64
     assert len({place_order.sample(number).order_id for number in range(64)}) == 64
