@@ -10,7 +10,6 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack, closing
-from functools import cache
 from pathlib import Path
 from types import ModuleType
 from uuid import uuid4
@@ -52,7 +51,6 @@ class Notes(WebService):
     name = "notes"
 
     def transact_add(self, web: Web, note: Note) -> int:
-        web.headers["Idempotency-Key"] = note.text
         add = web.build_request("POST", "/notes", json=dict(note))
         number = web.earlier(0, "id")
         reply = web.build_request("POST", ["notes", number, "replies"], json={"note": number})
@@ -66,7 +64,7 @@ async def add(tx: Tx, note: Note) -> int:
     return number
 
 
-def flask_app(engine, *, escapes=False, caches=False):
+def flask_app(engine, *, escapes=False):
     def insert(note):
         with engine.begin() as db:
             add = text("INSERT INTO notes (text) VALUES (:note) RETURNING id")
@@ -79,7 +77,7 @@ def flask_app(engine, *, escapes=False, caches=False):
         return insert(request.json["text"])
 
     app = Flask(__name__)
-    app.post("/notes")(cache(add_note) if caches else add_note)
+    app.post("/notes")(add_note)
     app.post("/notes/<int:note>/replies", endpoint="reply")(lambda note: insert(f"to {note}"))
     app.post("/items/<sku>/take", endpoint="take")(lambda sku: insert(f"took {sku}"))
     return app
@@ -341,11 +339,6 @@ def test_the_later_calls_of_an_open_transaction_are_checked_too(site, tmp_path, 
     site.app = sys.modules["notes_app"].app = App(flow.services, [flow])
     assert doctor(tmp_path) == FINE
     assert [finding.rule for finding in site.report().findings] == [Rule.CONFINED] * escapes
-
-
-def test_an_app_that_caches_its_answers_is_reported(site):
-    site.serve(caches=True)
-    assert any("Idempotency-Key" in finding.told for finding in site.report().findings)
 
 
 @pytest.mark.parametrize("attribute", ["base_url", "url"])

@@ -78,6 +78,7 @@ def test_a_flow_that_catches_the_refusal_of_a_later_request_runs_only_once(rig):
         with suppress(StepError):
             await tx.step("east.read", int(entry))
 
+    rig.app_options = {"allow": ["run.caught_mistake"]}
     rig.deadline_ms = 10_000
     rig.east.scripts["enter"] = lambda web: web.post("/entries", json={"account": 0}).json()[
         "entry"

@@ -190,7 +190,7 @@ def test_a_forged_row_runs_nothing(rig, monkeypatch, fault):
 def test_no_token_reaches_the_servers_files_or_its_log(postgres_installed, tmp_path):
     def script(web):
         web.headers["Authorization"] = "Bearer t0ps3cret"
-        return [add(web, 1, headers={"Idempotency-Key": f"t0ps3cret{n}"}) for n in range(3)]
+        return [add(web, 1, headers={"X-Session": f"t0ps3cret{n}"}) for n in range(3)]
 
     options = {"log_statement": "all", "logging_collector": "on", "fsync": "off"}
     with PostgresServer(max_prepared_transactions="4", **options) as server:
@@ -271,8 +271,11 @@ def test_an_old_middleware_takes_one_write_and_is_named(rig, monkeypatch):
     monkeypatch.setattr(reception, "parse", lambda body: replace(envelope.parse(body), open=None))
     rig.site.faults += [without_claim] * 4
     assert rig.call(lambda web: add(web, 1)).committed
-    assert "middleware is too old" in rig.call(lambda web: add(web, 1) + add(web, 1)).message
-    assert "middleware is too old" in setup_check.mistakes_of(rig.east)[0].found
+    outcome = rig.call(lambda web: add(web, 1) + add(web, 1))
+    assert "does not support `stays_open`" in outcome.message
+        "does not support `stays_open`" in rig.call(lambda web: add(web, 1) + add(web, 1)).message
+    )
+    assert "does not support `stays_open`" in setup_check.mistakes_of(rig.east)[0].found
     assert rig.balances() == [101, 100]
     assert rig.prepared() == [0, 0]
 

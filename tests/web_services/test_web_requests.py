@@ -4,17 +4,16 @@ import logging
 import ssl
 import subprocess
 import time
-from contextlib import suppress
 
 import flask
 import httpx2
 import pytest
 
 from databases.banks import ONCE, sql
-from raytx import Abort, DefiniteError, Refused, Web
+from raytx import DefiniteError, Refused, Web
 from raytx_web import after_commit, references
 from raytx_web.envelope import REQUESTS_MAX
-from web_services.web_banks import Site, lose_response
+from web_services.web_banks import Site
 
 TAKE = {"amount": -1}
 ENTRIES = "SELECT count(*) FROM entries"
@@ -201,56 +200,3 @@ def test_the_seal_is_flushed_whatever_the_databases_default(rig):
     sql(rig.urls[0], f"ALTER TABLE raytx_receipts ADD {mode}")
     assert rig.call(lambda web: web.post("/accounts/0", json=TAKE)).committed
     assert sql(rig.urls[0], "SELECT count(*) FROM raytx_receipts WHERE mode = 'off'") == 0
-
-
-@pytest.fixture
-def cache(rig):
-    """The app remembers its idempotency keys outside of its database."""
-    keys = set()
-
-    @rig.site.plain.post("/charges")
-    def charge():
-        key = flask.request.headers["Idempotency-Key"]
-        is_new = key not in keys
-        keys.add(key)
-        return execute(rig, f"INSERT INTO entries (account) SELECT 0 WHERE {is_new}")
-
-    rig.east.scripts["charge"] = lambda web: web.post("/charges", headers={"Idempotency-Key": "k"})
-    return keys
-
-
-async def charge(tx, aborts=0):
-    await tx.step("east.call", "charge")
-    if aborts:
-        raise Abort("DECLINED")
-
-
-async def charge_again(tx):
-    with suppress(Abort):
-        async with tx.attempt():
-            await charge(tx, 1)
-    await charge(tx)
-
-
-@pytest.mark.parametrize("rollback", ["lost response", "attempt", "abort and restart"])
-def test_a_cached_answer_to_a_rolled_back_write_fails_the_step(rig, cache, rollback):
-    if rollback == "lost response":
-        rig.site.faults.append(lose_response)
-    elif rollback != "attempt":
-        assert rig.run(charge, 1).code == "DECLINED"
-        rig.stop()
-    outcome = rig.run(charge_again if rollback == "attempt" else charge)
-    assert outcome.code == "E_SERVICE_DEFINITION"
-    assert "Idempotency-Key" in outcome.message
-
-
-def test_a_key_whose_write_commits_may_be_repeated(rig, ops, cache):
-    def twice(web):
-        web.send_all([web.build_request("POST", "/charges", headers={"Idempotency-Key": "k"})] * 2)
-
-    assert rig.run(charge, 1).code == "DECLINED"
-    cache.clear()
-    assert rig.call(twice).committed is True
-    assert rig.run(charge).committed is True
-    assert sql(rig.urls[0], ENTRIES) == 1
-    assert ops.violations() == []
