@@ -273,8 +273,6 @@ def test_an_old_middleware_takes_one_write_and_is_named(rig, monkeypatch):
     assert rig.call(lambda web: add(web, 1)).committed
     outcome = rig.call(lambda web: add(web, 1) + add(web, 1))
     assert "does not support `stays_open`" in outcome.message
-        "does not support `stays_open`" in rig.call(lambda web: add(web, 1) + add(web, 1)).message
-    )
     assert "does not support `stays_open`" in setup_check.mistakes_of(rig.east)[0].found
     assert rig.balances() == [101, 100]
     assert rig.prepared() == [0, 0]

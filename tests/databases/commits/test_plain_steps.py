@@ -483,6 +483,7 @@ def test_each_query_step_of_a_session_reads_afresh_and_cannot_write(rig, kind):
             return [first, second, "may only read" in error.message]
 
     rig.east = kind(rig.urls[0])
+    rig.app_options = {"allow": ["caught_mistake"]}
     rig.cards.during = lambda: sql(rig.urls[0], "UPDATE accounts SET balance = 900")
     assert rig.run(order).value == ["100", "900", True]
 

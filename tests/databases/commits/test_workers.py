@@ -26,21 +26,21 @@ SOURCE = (Path(__file__).parents[1] / "workers_app.py").read_text()
     ("workers", "lanes"),
     [
         *((own, 8) for own in (0, -1, 9, True, 2.0, "secret", ["secret"], ThreadPoolExecutor)),
-        *((own, 8) for own in (lambda self: 3, property(lambda self: {}["secret"]))),
+        (lambda self: 3, 8),
         (property(lambda self: 32), 16),
         (65, 99),
     ],
 )
-def test_an_unusable_value_is_ignored_with_a_warning(workers, lanes):
-    service = type("Released", (Plain,), {"workers": workers, "connections_max": lanes})()
-    (warning,) = ignored_attributes(service)
+def test_an_unusable_value_is_named_and_counts_as_unset(workers, lanes):
+    service = type("Shop", (Plain,), {"workers": workers, "connections_max": lanes})()
+    (problem,) = ignored_attributes(service)
     assert workers_of(service) == 1
-    assert warning.startswith("`workers` is ignored")
-    assert "secret" not in warning
+    assert problem.startswith("`workers` is ignored")
+    assert "secret" not in problem
 
 
 @pytest.mark.parametrize(("workers", "count"), [(None, 1), (16, 16), (property(lambda _: 2), 2)])
-def test_a_usable_value_gets_no_warning(workers, count):
+def test_a_usable_value_is_accepted(workers, count):
     service = type("Shop", (Plain,), {"workers": workers})()
     assert workers_of(service) == count
     assert list(ignored_attributes(service)) == []

@@ -145,9 +145,10 @@ def test_an_escaped_write_is_found_and_misses_the_real_database(check, server, t
     real = new_database(server)
     Leaky.engine = new_engine(real, "psycopg2", poolclass=QueuePool)
     Leaky.engine.connect().close()
-    assert {found.rule for found in report_on(server, tmp_path, Leaky()).findings} == {
-        Rule.CONFINED
-    }
+    findings = report_on(server, tmp_path, Leaky()).findings
+    # The step itself refuses a write through the engine, but cannot see one through the driver.
+    assert {found.rule for found in findings} == {Rule.CONFINED if way == "raw" else Rule.ANSWERS}
+    assert way == "raw" or "outside_write" in findings[0].told
     assert sql(real, "SELECT count(*) FROM entries") == 0
 
 
@@ -166,7 +167,7 @@ def test_a_bound_session_that_is_closed_with_writes_is_found(check, server, tmp_
     ("first", "words"),
     [("LOCK entries", "LOCK TABLE cannot"), ("SET LOCAL my.tenant = 1", "outlast_commits")],
 )
-def test_a_warning_about_a_handler_is_reported(check, server, tmp_path, first, words):
+def test_a_hazard_of_a_handler_is_a_finding(check, server, tmp_path, first, words):
     class Doubtful(Teller):
         transaction_isolation = "SERIALIZABLE"
 
@@ -175,8 +176,9 @@ def test_a_warning_about_a_handler_is_reported(check, server, tmp_path, first, w
                 db.execute(text(statement))
                 db.commit()
 
-    notes = report_on(server, tmp_path, Doubtful("postgresql:///unused")).notes
-    assert any(words in note and "test_raytx_test.py, line" in note for note in notes)
+    (finding,) = report_on(server, tmp_path, Doubtful("postgresql:///unused")).findings
+    assert words in finding.told
+    assert "test_raytx_test.py, line" in finding.told
 
 
 def test_the_search_path_of_the_address_applies(server, tmp_path):
