@@ -141,7 +141,7 @@ def app_running(run: Callable, added: list[Service], rollback_order: RollbackOrd
         generated.app,
         services=flow.services,
         flows=[flow, *generated.app.flows[1:]],
-        schedules=[replace(generated.hourly, saga=flow)],
+        schedules=[replace(generated.hourly, flow=flow)],
     )
 
 
