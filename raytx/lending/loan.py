@@ -342,7 +342,6 @@ class Loan:
             self.meet(Hazard.LATE_LOCK, _LATE_LOCK.format(self.isolation.upper(), advice))
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
-        borrower.has_locked |= Effect.LOCKS in effects
         borrower.is_read_only |= Effect.SETS_READ_ONLY in effects
         is_first_write = Effect.WRITES in effects and borrower.queries is not None
         if is_first_write and self.orm:

@@ -171,7 +171,6 @@ class LentConnection(Proxy):
         loan = self.loan
         self.borrower.queries = None
         self.borrower.statements = None
-        self.borrower.is_unobserved = True
         can_send = loan.link.driver is not None and not loan.is_sending
         if can_send:
             loan.use(self.borrower)

@@ -53,21 +53,6 @@ class JoinedSessions:
         for session in list(self._joined):
             self._objects.keep(session)
 
-    def uncommitted(self) -> list[Session]:
-        """Return the sessions with changes that `finish` would discard. This needs an observer."""
-        return [
-            one
-            for one, borrower in list(self._busy.items())
-            if unflushed(one) or (borrower and self._has_written(borrower))
-        ]
-
-    def _has_written(self, borrower: Borrower) -> bool:
-        """Whether it has changed rows. The savepoints alone cannot tell that from a lock."""
-        if not (borrower.first_write or (borrower.is_unobserved and not borrower.has_locked)):
-            return False
-        with self._loan.link.turn():
-            return self._loan.savepoints.has_written(borrower)
-
     def finish(self, _result: object, /) -> None:
         loan = self._loan
         with loan.link.turn():

@@ -48,8 +48,6 @@ class Borrower:
         is_overtaken: whether it has given up its turn, although it has writes or a snapshot.
         queries: the transaction's statements, or None if any of them is more than a query.
         statements: all of its statements, or None if they are unknown or too many.
-        first_write: when an observer saw it write a row, numbered like `nested`; otherwise 0.
-        is_unobserved: whether it has sent a statement whose writes could not be counted.
         origin: the stack of the first statement that was more than a query.
     """
 
@@ -64,13 +62,7 @@ class Borrower:
     is_overtaken: bool = False
     queries: set[str] | None = field(default_factory=set)
     statements: set[str] | None = field(default_factory=set)
-    first_write: int = 0
-    is_unobserved: bool = False
-    has_locked: bool = False
     origin: QuickStack = field(default_factory=list)
-
-    def note_write(self) -> None:
-        self.first_write = next(_numbers)
 
     def remember(self, statement: object) -> None:
         known = self.statements
@@ -88,9 +80,6 @@ class Borrower:
         self.only_inserts = True
         self.is_overtaken = False
         self.statements = set()
-        self.first_write = 0
-        self.is_unobserved = False
-        self.has_locked = False
 
 
 @dataclass(slots=True)
@@ -237,8 +226,6 @@ class SharedSavepoints:
         """End a borrower's transaction, or the nested one with this name, and undo its writes."""
         since = _end_nested(borrower, name)
         borrower.has_failed = False
-        if borrower.first_write > since:
-            borrower.first_write = 0
         queries = borrower.queries
         if borrower.is_overtaken and queries is None:
             # Others may have read its rows.
