@@ -64,13 +64,10 @@ _LATE_LOCK: Final = (
 
 @dataclass(frozen=True, slots=True)
 class SentStatement:
-    """One of the app's statements. `cursor` is None if it goes straight to an asyncio driver."""
+    """One of the app's statements."""
 
-    sender: Borrower
     text: str
-    parameters: tuple[Any, ...]
     effects: Effect
-    cursor: Any
 
 
 @dataclass(eq=False)
@@ -268,10 +265,7 @@ class Loan:
         is_read_only = sender.is_read_only and values and not self.postponed
         send: Callable[[], T] = partial(self._call, partial(method, *values, **options))
         for observe in self.observers:
-            sent = SentStatement(
-                sender, text, parameters, effects, getattr(method, "__self__", None)
-            )
-            send = partial(observe, self, sent, send)
+            send = partial(observe, self, SentStatement(text, effects), send)
         with (
             self.early_check() if Effect.FIRES_TRIGGERS in effects else nullcontext(),
             self._read_only() if is_read_only and Effect.NESTS not in effects else nullcontext(),
