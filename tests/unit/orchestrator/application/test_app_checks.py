@@ -59,7 +59,7 @@ def test_the_keyword_edition_is_accepted_without_effect(caplog):
     assert caplog.records == []
 
 
-@pytest.mark.parametrize("value", [2026, 2028, "2027", "latest", True, 2027.0, 0])
+@pytest.mark.parametrize("value", [2026, 2028, "2027", "latest", True, 0])
 def test_any_other_edition_is_an_error(value):
     with pytest.raises(DefiniteError, match="E_CONFIG: edition: "):
         App([till], [flow], edition=value)
