@@ -284,7 +284,7 @@ def check(mysql, server, tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("statement", "rules"), [("CALL twice()", set()), ("COMMIT", {Rule.ANSWERS})]
+    ("statement", "rules"), [("CALL twice()", set()), ("COMMIT", {Rule.ANSWERS, Rule.RUNS})]
 )
 def test_raytx_test_gives_each_service_its_own_kind_of_server(check, mysql, statement, rules):
     mysql.sql("CREATE DATABASE raytx_test_0123456789abcdef")
