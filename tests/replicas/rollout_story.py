@@ -40,7 +40,7 @@ COMMANDS = {
     "start {order} --flow reserve": (0, 3),
     "signal ended verdict true": (2, 3),
     "retry ended": (1, 3),
-    "redrive ended --yes": (2, 3),
+    "redrive ended --yes": (1, 3),
     "cancel ended": (1, 3),
     "resolve ended add --reason test": (1, 3),
     "forget ended --yes": (0, 3),
