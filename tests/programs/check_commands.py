@@ -94,10 +94,13 @@ def test_an_app_with_databases_passes_raytx_test(server, user, command):
     user.type(command.replace(SHOP_URL, "postgresql:///postgres"))
 
 
-def test_raytx_test_finds_the_bug_of_the_guide_and_accepts_its_fix(user, examples):
+def test_raytx_test_finds_the_bug_of_the_guide_and_accepts_its_fix(
+    postgres_installed, user, examples
+):
+    command = "raytx test purchase:purchase --only contract --schema store.sql"
     (diff,) = (one for one in blocks("diff", MANUAL.text) if "datetime.now()" in one)
-    source = with_diff(MANUAL.examples["trips"], diff)
-    (examples / "trips.py").write_text(source)
-    assert "tx.now" in user.shell.run("raytx test trips:trip --only contract; test $? = 1")
-    (examples / "trips.py").write_text(source.replace("datetime.now()", "tx.now"))
-    user.type("raytx test trips:trip --only contract")
+    source = with_diff(MANUAL.examples["purchase"], diff)
+    (examples / "purchase.py").write_text(source)
+    assert "tx.now" in user.shell.run(f"{command}; test $? = 1")
+    (examples / "purchase.py").write_text(source.replace("datetime.now()", "tx.now"))
+    user.type(command)

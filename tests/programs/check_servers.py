@@ -20,6 +20,14 @@ from tests import kitchen_app
 from tests.served_apps import served
 
 pytestmark = pytest.mark.slow
+# An `HttpService` keeps its connections until its process exits, so it gets a process of its own.
+REDEEM = """
+from raytx import connect
+
+with connect("points", app="points:app", in_process=True) as client:
+    handle = client.submit("redeem", {"customer": "ann", "amount": 300})
+    print(handle.applied().answer().committed)
+"""
 
 
 def codes_of_two_orders(service, step, request):
@@ -96,16 +104,14 @@ def test_an_sql_service_uses_sqlalchemy(server, load, examples):
     assert [sale.code for sale in sales] == ["", "OUT_OF_STOCK"]
 
 
-def test_points_are_redeemed_at_the_node_participant(load, user, examples, monkeypatch):
+def test_points_are_redeemed_at_the_node_participant(user, examples, monkeypatch):
     secret = "whsec_" + "A" * 32
     monkeypatch.setenv("RAYTX_LOYALTY_SECRET", secret)
     port = user.shell.new_port()
     (examples / "points.py").write_text(MANUAL.examples["points"].replace("8700", port))
     participant = MANUAL.root / "docs/examples/loyalty.mjs"
     user.shell.run(f"LOYALTY_SECRETS={secret} node {participant} {port} points.ledger &")
-    with connect("points", app="points:app", in_process=True) as client:
-        handle = client.submit("redeem", {"customer": "ann", "amount": 300})
-        assert handle.applied().answer().committed
+    assert run(examples, "-c", REDEEM) == ["True"]
     assert "ann" in (examples / "points.ledger").read_text()
 
 
