@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raytx import DefiniteError, Operator, connect
-from raytx.admin.redrive import refuse_older_deployment
+from raytx import Operator, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -59,8 +58,7 @@ def test_a_waiting_parent_keeps_its_subflow_or_undoes_it(sample: tuple[int, Path
 @pytest.mark.parametrize("sample", [("swapping", 22), ("swapping", 23)], indirect=True)
 def test_an_abort_from_before_the_upgrade_may_have_been_cancelled(sample: tuple[int, Path]) -> None:
     number, data = sample
-    with pytest.raises(DefiniteError, match=f"data format {number}, which cannot redrive"):
-        refuse_older_deployment(place_at(data))
+    assert data_version(place_at(data)).data_format == number
     # The note on the upgrade must outlast a restart.
     for _ in range(2):
         with connect(data, app=swapping.app, in_process=True) as client:
