@@ -208,17 +208,20 @@ def test_a_feed_that_does_not_follow_ignores_later_commits(billing: Billing, mon
         assert keys_after(client, feed.position) == ["cy"]
 
 
-@pytest.mark.parametrize(("polls", "found"), [(1, ["ann"]), (9, [])])
+@pytest.mark.parametrize("polls", [1, 4])
 def test_a_feed_that_does_not_follow_waits_a_while_for_results(
-    tmp_path, monkeypatch, caplog, polls, found
+    tmp_path, monkeypatch, polls
 ) -> None:
     unready = iter([0] * polls)
     monkeypatch.setattr(commits, "_count_ready", lambda _, page: next(unready, len(page)))
     monkeypatch.setattr("raytx.client.changes.RESULT_POLLS_MAX", 2)
     with Billing(tmp_path, "", monkeypatch).start() as client:
         commit(client, "ann")
-        assert keys_after(client, None) == found
-    assert ("ends early" in caplog.text) == (not found)
+        feed = client.changes(follow=False)
+        if polls > 2:
+            with pytest.raises(IndefiniteError, match="has yet to apply the next commit"):
+                next(feed)
+        assert [one.key for one in feed] == ["ann"]
 
 
 class Scan(BaseModel):
