@@ -77,7 +77,7 @@ def raytx_connect(
         ) -> Client:
             client = connect_in_process(data, _configured(app), settings, copies_code=False)
             # The data is thrown away, so there is nothing to hand over.
-            clients.callback(client.close, 0)
+            clients.callback(client._close_and_log, 0)  # noqa: SLF001 - not public
             if opening:
                 _run_opening(client)
             return client

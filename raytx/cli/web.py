@@ -16,7 +16,7 @@ import ssl
 import sys
 import webbrowser
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -300,10 +300,10 @@ def serve(
     path = app_path_at(place, app_to_run(data, app), str(context.obj))
     if place.running():
         prefer_deployed_code(place, path)
-    with (
-        listen(host, port) as listener,
-        connect(place.path, app=path, address=address, start=start) as client,
-    ):
+    with listen(host, port) as listener, ExitStack() as stack:
+        client = connect(place.path, app=path, address=address, start=start)
+        # Each HTTP caller has had its own answer, so its request does not fail this command.
+        stack.callback(client._close_and_log)  # noqa: SLF001 - not public
         api = create_app(
             client,
             token=token,

@@ -95,7 +95,7 @@ class _SharedClients:
         with self._lock, decimal.localcontext():
             if self.clients.get(origin) is client:
                 if client is not None:
-                    client.close()
+                    client._close_and_log()
                 self.clients[origin] = Client(_join(origin))
             return self.clients[origin]
 

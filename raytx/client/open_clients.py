@@ -20,9 +20,9 @@ class OpenClient(Protocol):
     deployment: Deployment
     _connection: Connection | InheritedConnection
 
-    def close(self, timeout_s: float | None = None) -> None: ...
-
     def leave_to_parent(self) -> None: ...
+
+    def _close_and_log(self, timeout_s: float | None = None) -> None: ...
 
     def _hand_over(self, timeout_s: float | None) -> None: ...
 
@@ -68,7 +68,7 @@ class OpenClients:
         for client in clients:
             client._hand_over(timeout_s)
         for client in clients:
-            client.close(0)
+            client._close_and_log(0)
 
     def close_with_worker(self) -> None:
         """Close the clients when this `multiprocessing` worker ends, which skips `atexit`."""

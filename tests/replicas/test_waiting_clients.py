@@ -43,7 +43,7 @@ def stack():
 
 def lazy_client(stack, url, **options):
     client = connect(url, start=False, lazy=True, **options)
-    stack.callback(client.close, timeout_s=0)
+    stack.callback(client._close_and_log, timeout_s=0)
     return client
 
 
@@ -171,7 +171,7 @@ def test_the_smallest_role_of_the_manual_submits_but_cannot_read_the_log(own_ser
     url = web_role(own_server, ["deployment", "catalog", "code", "notes"])
     _close_idle()
     client = connect(url, start=False)
-    stack.callback(client.close, timeout_s=0)
+    stack.callback(client._close_and_log, timeout_s=0)
     assert client.submit("add", {}, key="one").outcome(WAIT_S).value == 1
     assert client.cancel(key="one").outcome(WAIT_S).committed
     assert client.query("tally", "total").answer() == 1

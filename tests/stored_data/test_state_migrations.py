@@ -237,7 +237,7 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
             until(lambda: paid)
             assert not is_decided or handle.outcome().committed
             client.deployment.stop()
-            client.close(0)
+            client._close_and_log(0)
     assert lock_rows() == (caution is Caution.ALONE)
     with start(used, CentsTill()) as client:
         assert client.lookup(key="open").applied().answer(WAIT_S).committed

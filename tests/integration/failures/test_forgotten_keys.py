@@ -182,14 +182,14 @@ class WalletShop:
 
     def pass_hours(self, hours, *, is_down=False):
         if is_down:
-            self.client.close(0)
+            self.client._close_and_log(0)
         self.ahead_ms += int(hours * HOUR_MS)
         if is_down:
             self.start()
 
     def restore(self, after_hours):
         self.run(f"raytx backup {self.data}-backup")
-        self.client.close(0)
+        self.client._close_and_log(0)
         self.data = shutil.copytree(f"{self.data}-backup", f"{self.data}-restored", symlinks=True)
         self.ahead_ms += after_hours * HOUR_MS
         self.start()
@@ -236,7 +236,7 @@ def shop(tmp_path, monkeypatch):
     monkeypatch.setattr(KeyAges, "check", note_time)
     shop.start()
     yield shop
-    shop.client.close(0)
+    shop.client._close_and_log(0)
 
 
 @pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])

@@ -97,4 +97,4 @@ def test_a_restarted_shard_finishes_transactions_without_callers(
         send_signal(pid, signal.SIGKILL)
     assert shop.audit()["open"] == 0
     # Leaving the client's `with` block would rightly raise over the submits that got no answer.
-    shop.client.close(0)
+    shop.client._close_and_log(0)

@@ -1,18 +1,22 @@
 """A closing client hands over its requests, and reports those that it could not."""
 
+import os
 import pickle
+import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
 from polling import WAIT_S, until
 from raytx import DefiniteError, IndefiniteError, Operator, Settings, TransactionQuery, connect
 from raytx.client import outbox
+from raytx.client.copies import ClientCopy
 from raytx.orchestrator.errors import RefusedForNowError
 from system.client import club
 from system.deploy.small_deployment import SmallDeployment
 
+APP = "system.client.club:app"
 BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
 
 
@@ -135,10 +139,46 @@ def test_ctrl_c_does_not_wait(unanswered, monkeypatch, caplog):
     assert "may not have been accepted (wait)" in caplog.text
 
 
-def test_close_takes_a_time_limit_and_logs(unanswered, caplog):
-    unanswered.close(timeout_s=0.01)
+def test_close_takes_a_time_limit_and_raises_once(unanswered, caplog):
+    with pytest.raises(IndefiniteError, match=r"may not have been accepted \(wait\)"):
+        unanswered.close(timeout_s=0.01)
     unanswered.close()
-    assert caplog.text.count("may not have been accepted (wait)") == 1
+    assert "may not have been accepted" not in caplog.text
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_close_raises_unless_another_exception_is_in_flight(host, tmp_path, caplog, is_copy):
+    def submit_and_close(end):
+        client = ClientCopy(str(tmp_path), APP) if is_copy else connect(tmp_path)
+        with closing(client):
+            client.submit("join", {}, key="missed")
+            end()
+
+    Operator(host).pause(flow="join", who="ann", reason="stocktaking")
+    for normal_end in (int, sys.exit):
+        with pytest.raises(IndefiniteError, match=r"\(missed\).*E_PAUSED"):
+            submit_and_close(normal_end)
+    assert "(missed)" not in caplog.text
+    with pytest.raises(KeyError):
+        submit_and_close({}.popitem)
+    assert "may not have been accepted (missed)" in caplog.text
+
+
+def test_close_in_an_exit_handler_only_logs(host, tmp_path):
+    Operator(host).pause(flow="join", who="ann", reason="stocktaking")
+    program = (
+        f"import atexit, raytx; client = raytx.connect({str(tmp_path)!r}, app={APP!r}); "
+        "atexit.register(client.close); client.submit('join', {}, key='missed')"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert "may not have been accepted (missed)" in done.stderr
+    assert "Traceback" not in done.stderr
 
 
 def test_a_submit_during_the_hand_over_is_stored_too(host, tmp_path, monkeypatch):

@@ -113,7 +113,8 @@ def test_an_outage_is_logged_but_a_restart_is_not(
             pass
         assert all(attempts.acquire(timeout=WAIT_S) for _ in range(5))
         assert "no deployment runs" in caplog.text
-        client.close(timeout_s=0)
+        with pytest.raises(IndefiniteError, match="may not have been accepted"):
+            client.close(timeout_s=0)
 
 
 @pytest.mark.parametrize("keeper", [True, False], ids=["brought up", "embedded"])
@@ -157,7 +158,7 @@ def test_a_program_exits_although_its_deployment_is_gone(tmp_path: Path, monkeyp
     client = connect(tmp_path / "data")
     deployment.stop()
     handle = client.submit("open_books", BOOKS, key="never")
-    closer = threading.Thread(target=client.close, daemon=True)
+    closer = threading.Thread(target=client._close_and_log, daemon=True)
     closer.start()
     closer.join(WAIT_S)
     assert not closer.is_alive()
@@ -195,7 +196,7 @@ def test_close_returns_at_any_point_of_a_reconnection(
     handle = client.submit("open_books", BOOKS)
     submitted.set()
     assert reached.wait(WAIT_S)
-    closer = threading.Thread(target=client.close, args=[0], daemon=True)
+    closer = threading.Thread(target=client._close_and_log, args=[0], daemon=True)
     closer.start()
     closer.join(WAIT_S)
     assert (closer.is_alive(), asyncio.all_tasks(loop), handle.done()) == (False, set(), True)
