@@ -3,9 +3,9 @@
 One child imports the previous code and another the new code. They stay alive between checks, so
 that a reload can check the latest transactions within milliseconds.
 
-A request builder or a validator may hang or crash. The transaction that was being checked then
-prevents a reload, unless the previous code fails on it too. A start skips it, so that the
-deployment can run and quarantine the transaction.
+A check that could not run has not passed. If a request builder or a validator hangs or crashes, the
+transaction that was being checked is an obstacle. So is a transaction whose unsent requests the
+previous code could not be asked for. An error in the check itself refuses the deploy too.
 """
 
 import os
@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import IntEnum
@@ -48,12 +49,13 @@ from raytx.deploy.launch import worker_counts
 from raytx.deploy.processes.child_process import Child, Reporter, read_result, start_importer
 from raytx.deploy.record import START_S_MAX
 from raytx.orchestrator.app_code.import_path import code_path, import_path
+from raytx.orchestrator.app_code.user_code import describe_failure, failed_in_app
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.application.input_shape import Shape, shape_of
 from raytx.orchestrator.application.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
 from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
+from raytx.orchestrator.errors import DefiniteError, InvariantViolation, RaytxError, config_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import PINS, decode_pins
@@ -64,8 +66,10 @@ from raytx.orchestrator.version import VERSION
 
 # How long the app's code may run while one transaction is checked.
 TRANSACTION_S_MAX: Final = 5.0
-# After this many transactions have hung or crashed, all remaining transactions are skipped too.
+# After this many transactions have hung or crashed, the remaining ones are not tried.
 SKIPPED_MAX: Final = 3
+# The environment variable with the digest of a previous release that the check must do without.
+SKIP_RELEASE: Final = "RAYTX_SKIP_RELEASE"
 
 
 class Release(NamedTuple):
@@ -119,12 +123,32 @@ def check_deploy(
     """
     release = release_of(place.path, app_path, code)
     with closing(Checker(place, release, entries, progress)) as checker:
-        found = checker.obstacles(skips_crashes=True) if _must_check(place, definitions) else []
+        found = checker.obstacles() if _must_check(place, definitions) else []
         refuse(
             [*found, *(checker.migration_obstacles() if _may_migrate(place, definitions) else ())]
         )
 
 
+@contextmanager
+def _explaining_crashes() -> Iterator[None]:
+    """Turn an unexpected error into a refusal that says where the fault is."""
+    try:
+        yield
+    except RaytxError:
+        raise
+    except (Exception, InvariantViolation) as error:
+        traceback.print_exc()
+        fault = "This is a fault in raytx, and not in your app: report it with the traceback above"
+        if failed_in_app(error):
+            fault = "The traceback above leads into your app or a library"
+        raise config_error(
+            f"the deploy check could not run ({describe_failure(error)}), so nothing is deployed. "
+            f"{fault}. Meanwhile, run the previous code, which needs no check, and deploy again "
+            "when its open transactions have ended"
+        ) from error
+
+
+@_explaining_crashes()
 def obstacles_of_loaded(place: Place, app: App, definitions: Definitions) -> list[Obstacle]:
     """Run the checks of `check_deploy` in this process, which has already loaded the new code."""
     found: list[Obstacle] = []
@@ -174,11 +198,12 @@ class Checker(ReleaseCheck):
         super().__init__(place, progress, DeployClock())
         self._new = _Child(place, release, entries)
         self._old = None
-        # The transactions on which the previous code hangs or crashes, and those on which both do.
-        self._crashes_before = set[str]()
-        self._unchecked = set[str]()
+        # Why the previous code cannot be asked, once that has failed.
+        self._old_failure = ""
         before = stored_definitions(place)
-        if before and before.code != release.digest and (code := fetch_code(place, before.code)):
+        self._old_digest = before.code if before else ""
+        is_needed = self._old_digest not in (release.digest, os.environ.get(SKIP_RELEASE))
+        if before and is_needed and (code := fetch_code(place, before.code)):
             self._old = _Child(place, release_of(place.path, before.app, code), entries)
 
     def start(self) -> None:
@@ -194,9 +219,7 @@ class Checker(ReleaseCheck):
         job = _Job.OUTLINE_AND_SETTINGS if checks_settings else _Job.OUTLINE
         return msgspec.json.decode(self._ask(job, "imports the app"), type=Outline)
 
-    def obstacles(
-        self, only: Collection[str] | None = None, *, skips_crashes: bool = False
-    ) -> list[Obstacle]:
+    def obstacles(self, only: Collection[str] | None = None) -> list[Obstacle]:
         if only is None:
             with closing(self._place.read_log_of_any_release()) as log:
                 count = len(unfinished_in(log))
@@ -204,23 +227,23 @@ class Checker(ReleaseCheck):
         with self.previous_requests(only) as requests:
             task = _Task(_Job.CHECK, requests, None if only is None else sorted(only))
             found, crashed = _run(self._new, task, self._progress)
-        return found if skips_crashes else [*found, *self._crash_obstacles(crashed, only)]
+        return [*found, *self._crash_obstacles(crashed, only)]
 
     def _crash_obstacles(self, crashed: list[str], only: Collection[str] | None) -> list[Obstacle]:
-        self._unchecked.update(self._crashes_before.intersection(crashed))
-        ids = [txn for txn in crashed if txn not in self._crashes_before]
-        if len(crashed) == SKIPPED_MAX:
-            with closing(self._place.read_log_of_any_release()) as log:
-                rest = [txn.id for txn in unfinished_in(log) if txn.id > crashed[-1]]
-            if rest := sorted(set(rest).intersection(rest if only is None else only)):
-                ids = [*crashed, *rest]
-        if not ids:
+        if not crashed:
             return []
+        rest = self._ids_after(crashed[-1], only) if len(crashed) == SKIPPED_MAX else []
         message = (
-            f"transaction {ids[0]} cannot be checked, because the new code hangs or crashes its "
-            "process: fix the code, or cancel the transaction"
+            f"transaction {crashed[0]} cannot be checked, because the process that replays it with "
+            "the new code hangs or crashes: fix the code, or run the previous code and cancel the "
+            "transaction"
         )
-        return [Obstacle(message, ids)]
+        return [Obstacle(message, [*crashed, *rest])]
+
+    def _ids_after(self, last: str, only: Collection[str] | None) -> list[str]:
+        with closing(self._place.read_log_of_any_release()) as log:
+            ids = {txn.id for txn in unfinished_in(log) if txn.id > last}
+        return sorted(ids if only is None else ids.intersection(only))
 
     def migration_obstacles(self) -> list[Obstacle]:
         """Try the new state migrations, and audit the result."""
@@ -241,12 +264,7 @@ class Checker(ReleaseCheck):
         before = decode(old) if old else recorded_schemas(record.input_shapes if record else {})
         after = decode(self._ask(_Job.CALLER_SCHEMAS, "imports the app"))
         of_app = self._ask(_Job.WARNINGS, "imports the app")
-        unchecked = [
-            f"transaction {txn} is not checked, because the old and the new code both hang or "
-            "crash on it"
-            for txn in sorted(self._unchecked)
-        ]
-        return [*unchecked, *msgspec.json.decode(of_app), *required_field_warnings(before, after)]
+        return [*msgspec.json.decode(of_app), *required_field_warnings(before, after)]
 
     @contextmanager
     def previous_requests(self, only: Collection[str] | None) -> Iterator[str]:
@@ -255,18 +273,44 @@ class Checker(ReleaseCheck):
             with directory_errors(self._place.path):
                 file = tempfile.NamedTemporaryFile(prefix=".requests-", dir=self._place.path)  # noqa: SIM115 - entered below
             stack.enter_context(file)
-            if self._old is not None:
-                task = _Task(_Job.NEXT_REQUESTS, file.name, None if only is None else sorted(only))
-                try:
-                    _, crashes = _run(self._old, task, lambda _: None)
-                    self._crashes_before.update(crashes)
-                except DefiniteError as error:
-                    self._progress(
-                        f"requests that have not been sent yet cannot be compared: {error.message}"
-                    )
-                    self._old.close()
-                    self._old = None
+            unknown = self._ask_previous(file.name, only)
+            file.seek(0, os.SEEK_END)
+            for requests in unknown:
+                file.write(msgspec.json.encode(requests) + b"\n")
+            file.flush()
             yield file.name
+
+    def _ask_previous(self, file: str, only: Collection[str] | None) -> list[NextRequests]:
+        """Have the previous code fill a file, and return entries for whatever it has not reached.
+
+        A transaction on which that code crashes has no requests, and the new code may be its fix.
+        """
+        if self._old is not None:
+            task = _Task(_Job.NEXT_REQUESTS, file, None if only is None else sorted(only))
+            try:
+                _, crashed = _run(self._old, task, lambda _: None)
+            except DefiniteError as error:
+                os.truncate(file, 0)
+                self._old_failure = error.message
+                self._old.close()
+                self._old = None
+            else:
+                if len(crashed) < SKIPPED_MAX:
+                    return []
+                rest = self._ids_after(crashed[-1], only)
+                return self._unknown_requests(rest, "it keeps hanging or crashing")
+        if not self._old_failure:
+            return []
+        return self._unknown_requests(self._ids_after("", only), self._old_failure)
+
+    def _unknown_requests(self, ids: Sequence[str], reason: str) -> list[NextRequests]:
+        failure = (
+            "its unsent requests must be compared with those of the previous code, which fails "
+            f"({reason}). Let the transaction end under the previous code and its packages, or "
+            f"cancel it. If you are sure that those requests are unchanged, start raytx with "
+            f"{SKIP_RELEASE}={self._old_digest}"
+        )
+        return [NextRequests(txn, {}, failure=failure) for txn in ids]
 
     def close(self) -> None:
         for child in filter(None, (self._new, self._old)):
@@ -370,7 +414,7 @@ def _run(
         if not task.after:
             raise child.has_exited("checks the app against open transactions")
         crashed.append(task.after)
-        progress(f"transaction {task.after} is not checked: the app's code hangs or crashes on it")
+        progress(f"transaction {task.after} is not checked: the check hangs or crashes on it")
     progress(f"transactions after {task.after} are not checked either, apart from their steps")
     return found, crashed
 
@@ -477,10 +521,11 @@ def _main(data: str, app_path: str, digest: str, pipe: str) -> None:
     with os.fdopen(os.dup(0), "rb") as tasks:
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         try:
-            worker = _Worker(reporter, data, app_path, digest)
-            for line in tasks:
-                answer = worker.answer(msgspec.json.decode(line, type=_Task))
-                reporter.answer(msgspec.json.encode(answer).decode())
+            with _explaining_crashes():
+                worker = _Worker(reporter, data, app_path, digest)
+                for line in tasks:
+                    answer = worker.answer(msgspec.json.decode(line, type=_Task))
+                    reporter.answer(msgspec.json.encode(answer).decode())
         except RaytxError as error:
             reporter.error(error)
     # Threads that the app has started must not keep the process alive.

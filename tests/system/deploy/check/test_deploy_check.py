@@ -280,7 +280,7 @@ def test_data_of_earlier_releases_passes_the_check_only_with_the_matching_app(
             check_app(place, App([], []), definitions_of(App([], []), path, ""))
 
 
-def test_a_transaction_that_hangs_or_kills_the_check_is_skipped(hostel: Hostel) -> None:
+def test_the_check_continues_after_a_transaction_that_hangs_or_kills_it(hostel: Hostel) -> None:
     kills, hangs, last = hostel.run("waits-kills", "waits-hangs", "waits")
     harmful = """
 import os, signal
@@ -301,13 +301,12 @@ def charge(context):
     assert [line.split()[1] for line in said[1:]] == [kills, hangs]
 
 
-def test_a_builder_that_always_crashes_does_not_block_a_start(hostel: Hostel, monkeypatch) -> None:
+def test_a_builder_that_always_crashes_blocks_a_start(hostel: Hostel, monkeypatch) -> None:
     monkeypatch.setattr(check_process, "SKIPPED_MAX", 1)
     first, _ = hostel.run("waits-1", "waits-2")
     hostel.load(("50 *", "__import__('os')._exit(1) *"))
-    said: list[str] = []
-    check_deploy(hostel.place, APP, None, [str(hostel.folder)], said.append)
-    assert said[-1].startswith(f"transactions after {first} are not checked")
+    with pytest.raises(DefiniteError, match=rf"{first} \(and 1 more\) cannot be checked"):
+        check_deploy(hostel.place, APP, None, [str(hostel.folder)])
 
 
 def test_every_chunk_of_transactions_is_checked(hostel: Hostel, monkeypatch) -> None:
