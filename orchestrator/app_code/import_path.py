@@ -11,6 +11,8 @@ from importlib.util import resolve_name
 from pathlib import Path
 from urllib.parse import quote, unquote_to_bytes
 
+from raytx.orchestrator.app_code.write_guard import guard
+
 # The subfolder of the data directory that holds the copies of the code.
 CODE_FOLDER = "code"
 # The manifest that lists the files of a deployment's code copy, stored at its top level.
@@ -42,15 +44,24 @@ def import_deployed_first() -> None:
     """
     entries = code_path()
     if sys.path[: len(entries)] != entries:
-        others = (entry for entry in sys.path if entry not in entries and not _is_copy(entry))
+        others = (entry for entry in sys.path if entry not in entries and not _copy_with(entry))
         sys.path[:] = [*entries, *others]
+    guard_copies(entries)
 
 
-def _is_copy(entry: str) -> bool:
-    return any(
-        folder.parent.name == CODE_FOLDER and (folder / CODE_MANIFEST).is_file()
-        for folder in Path(entry).parents
-    )
+def guard_copies(entries: Iterable[str]) -> None:
+    """Refuse writes into the copies that contain these import path entries."""
+    for entry in entries:
+        # On a cluster, Ray's own copy of the code is the working directory.
+        if copy := Path(entry) if entry == os.curdir else _copy_with(entry):
+            guard(copy)
+
+
+def _copy_with(entry: str) -> Path | None:
+    for folder in Path(entry).parents:
+        if folder.parent.name == CODE_FOLDER and (folder / CODE_MANIFEST).is_file():
+            return folder
+    return None
 
 
 def import_path() -> list[str]:

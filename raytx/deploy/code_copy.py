@@ -4,6 +4,7 @@ Every actor, including a restarted one, imports from the copy first (see `code_p
 happens to the original files. The copy contains the modules and packages that the app loads, except
 those that are installed. It also contains any other modules that the copied code mentions. The rest
 of the project is symlinked, so code that locates files through `__file__` still finds those files.
+A process that imports from the copy cannot write there; see `write_guard` and `foreign_files`.
 
 On a cluster, the copy is a whole folder, or is empty if the nodes have the code installed. Other
 machines get the copy from the database.
@@ -31,17 +32,20 @@ from typing import NamedTuple
 import msgspec
 
 from raytx.deploy.databases.own_databases import password_warnings
+from raytx.deploy.foreign_files import remove_own_files
 from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
 from raytx.deploy.unwatched import DRAFT, remove_folder, workshop_for
 from raytx.orchestrator.app_code.django_setup import PYPROJECT, settings_named_in
 from raytx.orchestrator.app_code.import_path import (
     CODE_FOLDER,
     CODE_MANIFEST,
+    guard_copies,
     is_installed,
     join_paths,
     names_imported_by,
     split_paths,
 )
+from raytx.orchestrator.app_code.write_guard import own_writes
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.storage.owner_lock import try_lock
@@ -163,9 +167,35 @@ def pack_code(data_dir: Path, code: DeployedCode, *, with_hidden: bool = True) -
             path = data_dir / FOLDER / code.digest / name
             # A copy that was unpacked from a replica's archive has at most links to hidden files.
             is_copied = path.exists() and not path.is_symlink()
-            if (with_hidden and is_copied) or not path.name.startswith("."):
+            if (with_hidden and is_copied) or (path.exists() and not path.name.startswith(".")):
                 packed.write(path, name)
     return archive.getvalue()
+
+
+def duplicate_code(source_dir: Path, target_dir: Path, digest: str) -> None:
+    """Put a copy into another data directory too, unless it is already there.
+
+    Files that the app has written into the copy are included, if they can be read.
+    """
+    code = read_code(source_dir, digest)
+    copy = source_dir / FOLDER / digest
+    needed = {str(copy / place) for place in (CODE_MANIFEST, *(code.files if code else ()))}
+
+    def copy_file(source: str, target: str) -> None:
+        if source in needed:
+            shutil.copy2(source, target)
+        elif Path(source).is_file():
+            with suppress(FileNotFoundError, PermissionError):
+                shutil.copy2(source, target)
+
+    def closed_folders(folder: str, names: list[str]) -> list[str]:
+        paths = (Path(folder, name) for name in names)
+        folders = (path for path in paths if not path.is_symlink() and path.is_dir())
+        return [path.name for path in folders if not os.access(path, os.R_OK | os.X_OK)]
+
+    target = target_dir / FOLDER / digest
+    if not target.exists():
+        shutil.copytree(copy, target, symlinks=True, ignore=closed_folders, copy_function=copy_file)
 
 
 def entries_of(data_dir: Path, code: DeployedCode) -> list[str]:
@@ -185,6 +215,7 @@ def add_deployed_code(directory: Place, app_path: str) -> str:
         return ""
     entries = entries_of(directory.path, code)
     sys.path.extend(entries)
+    guard_copies(entries)
     return code.digest
 
 
@@ -205,6 +236,7 @@ def prefer_deployed_code(place: Place, app_path: str = "") -> None:
     entries = entries_of(place.path, code)
     if not set(entries) <= set(sys.path):
         sys.path[:0] = entries
+        guard_copies(entries)
         # The lock keeps the copy in place until this process exits.
         with suppress(OSError):
             try_lock(os.open(place.path / FOLDER / code.digest, os.O_RDONLY), fcntl.LOCK_SH)
@@ -225,9 +257,17 @@ def remove_other_code(data_dir: Path, *kept: str) -> None:
 
 
 def remove_code(data_dir: Path, digest: str) -> None:
-    """Remove a copy, and its bytecode if PYTHONPYCACHEPREFIX keeps that elsewhere."""
+    """Remove a copy, and its bytecode if PYTHONPYCACHEPREFIX keeps that elsewhere.
+
+    Files that raytx has not put there are kept.
+    """
     path = (data_dir / FOLDER / digest).absolute()
-    remove_folder(path)
+    if digest.startswith(DRAFT):
+        remove_folder(path)
+    else:
+        code = read_code(data_dir, digest)
+        files = code.files if code else {}
+        remove_own_files(path, {place: file.sha256 for place, file in files.items()})
     if sys.pycache_prefix:
         shutil.rmtree(Path(sys.pycache_prefix, *path.parts[1:]), ignore_errors=True)
 
@@ -305,7 +345,8 @@ def copy_code(
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
         code, contents = _read(projects, app, working_dir, search_path)
-        _publish(folder / code.digest, code, contents)
+        with own_writes():
+            _publish(folder / code.digest, code, contents)
     except OSError as error:
         raise DefiniteError(
             ErrorCode.DATA_DIR,
@@ -422,13 +463,16 @@ def _publish(final: Path, code: DeployedCode, contents: Mapping[str, _Content]) 
             with suppress(PermissionError):
                 (draft / place).symlink_to(target)
         if final.exists():
-            remove_folder(final)
+            remove_own_files(final, {place: file.sha256 for place, file in code.files.items()})
         draft.replace(final)
 
 
 def _relink(copy: Path, before: DeployedCode, code: DeployedCode) -> None:
     """Point a copy at the present neighbours of its code, which may now be in another folder."""
     for place, target in code.links.items() - before.links.items():
+        # A link must not replace a file that the app has written there.
+        if (copy / place).exists() and not (copy / place).is_symlink():
+            continue
         with suppress(OSError):
             draft = copy / f"{DRAFT}{os.getpid()}"
             draft.symlink_to(target)

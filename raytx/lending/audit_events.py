@@ -1,4 +1,4 @@
-"""Listens to some of Python's audit events. Only tests do this, because a hook stays for good."""
+"""Listens to some of Python's audit events. A hook stays for good, so `patches` lists each use."""
 
 import sys
 from collections.abc import Callable, Iterable

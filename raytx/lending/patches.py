@@ -6,6 +6,9 @@ imported, and replaces Ray's `try_make_directory_shared` in the workers of raytx
 
 A library's own hooks, such as SQLAlchemy's events, are not listed. Nor are changes to a single
 object, such as a connection that raytx has borrowed.
+
+raytx also adds audit hooks, through `audit_events`. In a process that imports a deployed copy of an
+app, `app_code/write_guard.py` has one that refuses writes into that copy. The others are for tests.
 """
 
 from collections.abc import Iterator

@@ -143,6 +143,7 @@ LAYERS = (
     "orchestrator.limits",
     "orchestrator.patience",
     "orchestrator.values",
+    "orchestrator.app_code.write_guard",
     "orchestrator.app_code.import_path",
     "orchestrator.app_code.user_code",
     "orchestrator.app_code.time_limit",

@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from raytx.admin.audit.auditor import AuditReport, audit
-from raytx.deploy.code_copy import FOLDER, fetch_code, pack_code
+from raytx.deploy.code_copy import duplicate_code, fetch_code, pack_code
 from raytx.deploy.databases.own_databases import deployed_databases
 from raytx.deploy.successor import note_copy
 from raytx.orchestrator.application.app import App
@@ -160,8 +160,8 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
                 ErrorCode.DATA_DIR, f"{directory.path}: no deployment has ever run there"
             )
         code = record.code if record else ""
-        if code and not (draft / FOLDER / code).exists():
-            shutil.copytree(directory.path / FOLDER / code, draft / FOLDER / code, symlinks=True)
+        if code:
+            duplicate_code(directory.path, draft, code)
         paths = [directory.log_path, *map(directory.service_path, manifest.services)]
         snapshots = take_snapshots(paths)
         taken_ms = time.time_ns() // 1_000_000
@@ -374,9 +374,7 @@ def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
     code = fetch_code(source, digest)
     if code is None:
         return None
-    copy = target.path / FOLDER / digest
-    if not copy.exists():
-        shutil.copytree(source.path / FOLDER / digest, copy, symlinks=True)
+    duplicate_code(source.path, target.path, digest)
     return source.code_archive(digest) or pack_code(target.path, code)
 
 

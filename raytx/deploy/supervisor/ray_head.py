@@ -50,6 +50,7 @@ from raytx.deploy.supervisor.fork_server import ForkServer
 from raytx.deploy.supervisor.lost_actors import report_lost_actors
 from raytx.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.deploy.supervisor.ray_servers import LOOPBACK, RayServers, ReservedPorts
+from raytx.orchestrator.app_code.import_path import CODE_PATH
 from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.ray_calls import namespace_of
@@ -301,10 +302,11 @@ def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
     _change_environment(
         changes_for_head(os.environ) | _authentication(token_path) if token_path else {}
     )
+    environment = {"working_dir": working_dir, "env_vars": {CODE_PATH: os.curdir}}
     try:
         # Check the address first, because `ray.init` retries for minutes after any failure.
         cluster_id(address)
-        context = _init(address, {"working_dir": working_dir} if working_dir else None)
+        context = _init(address, environment if working_dir else None)
     except Exception as error:
         abandon()
         if isinstance(error, IndefiniteError):
