@@ -344,7 +344,7 @@ def _refusal(error: grpc.RpcError) -> str:
     )
 
 
-def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
+def _init(address: str, runtime_env: dict[str, Any] | None = None) -> Any:
     main = threading.current_thread() is threading.main_thread()
     before = signal.getsignal(signal.SIGTERM) if main else None
     with warnings.catch_warnings():
