@@ -14,7 +14,7 @@ from system.deploy.check.hostel_releases import APP, DEARER, Hostel
 from system.deploy.check.hostel_releases import hostel as hostel
 
 HARMLESS = ("a reviewer", "the manager")
-CRASHES = ("50 *", "__import__('os')._exit(1) *")
+CRASHES = ('Letter(text="Welcome")', "__import__('os')._exit(1)")
 # The check's processes import the app, which makes a function of the check fail without running.
 BREAKING = """import sys
 if "check_process" in sys.argv[0]:
