@@ -10,6 +10,10 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import SEAL, Command
 
 CONSTRAINT_ATTEMPTS: Final = 3
+# A flow that has lost this many runs in a row to conflicts keeps others out for its next run.
+LOST_RUNS_TO_ALONE: Final = 4
+# After this many, it is probably losing to another program, and pauses between its runs.
+LOST_RUNS_TO_PAUSE: Final = 16
 _MISTAKES: Final = (ErrorCode.SERVICE_DEFINITION, ErrorCode.INVALID_INPUT, ErrorCode.TOO_LARGE)
 
 
@@ -31,6 +35,16 @@ def fails_after_expiry(command: Command, *, is_repeated: bool) -> bool:
 def repeats_after_lock_timeout(command: Command) -> bool:
     """Whether only the step runs again, because a rerun of its flow might replace a call."""
     return command.has_called and command.operation != SEAL
+
+
+def reruns_at_once(lost_runs: int) -> bool:
+    """Whether a serialization failure costs neither a pause nor an attempt."""
+    return lost_runs < LOST_RUNS_TO_PAUSE
+
+
+def reruns_alone(lost_runs: int) -> bool:
+    """Only some reruns keep others out, because that does not help against another program."""
+    return lost_runs > 0 and lost_runs % LOST_RUNS_TO_ALONE == 0
 
 
 def may_give_up_connection(command: Command) -> bool:

@@ -42,6 +42,9 @@ def _classify(error: Error, state: str) -> tuple[FailureCause, SpecialCase | Non
         if errors.source_of(error) == "ProcessInterrupts":
             return FailureCause.LOCKED, None
         return FailureCause.CONFLICT, SpecialCase.NOWAIT
+    # So do the two kinds of serialization failure.
+    if state == "40001" and "Serializ" in (errors.source_of(error) or ""):
+        return FailureCause.ENTANGLED, None
     usual = FailureCause.INVALID if errors.is_permanent(error) else FailureCause.RAISED
     case = SpecialCase.UNPREPARABLE if isinstance(error, NotSupportedError) else _CASES.get(state)
     return _CAUSES.get(state, usual), case

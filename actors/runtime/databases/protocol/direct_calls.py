@@ -3,7 +3,8 @@
 Each call is one local transaction, which ends by replacing the step's barrier; see `barriers.py`.
 A call writes even if it finds its work done, so that its answer waits for a synchronous standby.
 
-Nothing here retries: every failure goes to the shard, whose policy decides.
+A call that has lost a serialization conflict queues again. Every other failure goes to the shard,
+whose policy decides.
 """
 
 from __future__ import annotations
@@ -66,6 +67,8 @@ class SharedCore(Protocol):
     def is_live(self, entry: SqlEntry) -> bool: ...
 
     def drop(self, entry: SqlEntry) -> None: ...
+
+    def fail(self, entry: SqlEntry, failure: Failure) -> None: ...
 
     def quarantine(self, command: Command) -> str: ...
 
@@ -209,6 +212,8 @@ class DirectCall:
                     Answer(result=b"", code=str(failure.code), message=failure.message)
                 )
             )
+        elif self._entry.has_lost and rules.reruns_at_once(self._entry.lost_runs + 1):
+            self.give_way()
         elif failure.cause in jobs.CONFLICTS:
             self._reply(Status.NOT_YET, "", failure.message)
         elif failure.cause is FailureCause.MISFIT:
@@ -242,7 +247,7 @@ class DirectCall:
         elif problem := self._core.problem():
             self._reply(Status.NOT_SERVING, *problem)
         elif began.failure:
-            self.fail(began.failure)
+            self._core.fail(self._entry, began.failure)
         else:
             self._continue_from(began.receipt)
 

@@ -8,7 +8,13 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from raytx.actors.runtime.databases.protocol.jobs import Answer, ExecutionId, Failure, Receipt
+from raytx.actors.runtime.databases.protocol.jobs import (
+    Answer,
+    ExecutionId,
+    Failure,
+    FailureCause,
+    Receipt,
+)
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.ids import fingerprint_of
@@ -64,6 +70,11 @@ class SqlEntry:
     has_no_caller: bool = False
     has_called: bool = False
     lost_calls: int = 0
+    # How many runs of the flow have lost a serialization conflict here, and whether this one has.
+    lost_runs: int = 0
+    has_lost: bool = False
+    # The line in which such a rerun is waiting; see `rerun_lines`.
+    line: tuple[str, FailureCause] | None = None
     # How many processes have died during one of the flow's steps that has yet to answer.
     crashes: int = 0
     # The latest message at each position, and the answers to the first positions.

@@ -60,7 +60,7 @@ class Receipt(NamedTuple):
 
 
 class FailureCause(Enum):
-    """Why a job has failed. After the last eight, an open transaction is unusable."""
+    """Why a job has failed. From `STALE` on, an open transaction is unusable."""
 
     # The handler raised, violated a constraint, or caused another error of the database that a
     # retry will not cure. Its step was undone.
@@ -71,8 +71,10 @@ class FailureCause(Enum):
     MISFIT = auto()
     # A lock timeout. Unless it ended a seal, only its step was undone.
     LOCKED = auto()
-    # A serialization failure.
+    # A serialization failure, because another transaction has changed a row that this one needs.
     STALE = auto()
+    # A serialization failure, because reads and writes may depend on each other in a cycle.
+    ENTANGLED = auto()
     # A deadlock, a lock that the app would not wait for, or a second receipt for the same order.
     CONFLICT = auto()
     # A web app has ended a transaction that stayed open for too long.
@@ -88,7 +90,8 @@ class FailureCause(Enum):
     NO_LOGIN = auto()
 
 
-CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
+NOT_SERIALIZABLE: Final = (FailureCause.STALE, FailureCause.ENTANGLED)
+CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.CONFLICT, *NOT_SERIALIZABLE)
 # After these, nothing has run, and the flow can wait for another lane.
 NO_CONNECTION: Final = (FailureCause.NO_ROOM, FailureCause.NO_LOGIN)
 

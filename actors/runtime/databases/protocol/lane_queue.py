@@ -4,8 +4,8 @@ The oldest flow goes first, with these exceptions:
 
 - Work without a caller gets only one in `SHARE` lanes that come free while others are waiting, and
   always leaves as large a share of all lanes to those others.
-- A flow whose calls keep being replaced after serialization failures runs *alone*. Waiting for a
-  row would not help it, because its snapshot is older than the wait.
+- A flow that has lost a serialization conflict first waits for its turn; see `RerunLines`.
+- If it keeps losing to new flows, or its calls keep being replaced, it runs *alone*.
 - A flow that one more crash would put in quarantine runs alone too, so that the crash is its own.
 - Flows that wait for a stuck or popular row are limited by `Crowds`.
 """
@@ -20,6 +20,7 @@ from typing import Final
 from raytx.actors.runtime.databases.protocol.crowds import SHARE, Crowds
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import ANOTHER_PROGRAM
+from raytx.actors.runtime.databases.protocol.rerun_lines import RerunLines
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
 from raytx.orchestrator.core.policy import services as rules
 from raytx.orchestrator.wire.messages import A_ROW
@@ -41,6 +42,7 @@ class LaneQueue:
         self, lanes: int, running: Collection[SqlEntry], is_live: Callable[[SqlEntry], bool]
     ) -> None:
         self.crowds = Crowds(lanes)
+        self.lines = RerunLines(running, is_live)
         self._running = running
         self._is_live = is_live
         self._lanes = lanes
@@ -55,13 +57,21 @@ class LaneQueue:
         self.crowds.lanes = self._lanes_max
 
     def add(self, entry: SqlEntry) -> None:
+        if not self.lines.admit(entry):
+            self._push(entry)
+
+    def _push(self, entry: SqlEntry) -> None:
         # A flow that has already cost a call is finishing an order, with or without a caller.
         # One that must run alone has to keep new orders out, which only the first queue can do.
-        may_wait = entry.has_no_caller and not (entry.has_called or _level(entry))
+        may_wait = entry.has_no_caller and not (
+            entry.has_called or entry.lost_runs or _level(entry)
+        )
         heappush(self._last if may_wait else self._first, (entry.age, entry.ticket, entry))
 
     def take(self, now_ms: int) -> SqlEntry | None:
         """Remove and return the entry that may begin now, if there is one."""
+        for entry in self.lines.due(now_ms):
+            self._push(entry)
         if len(self._running) >= self._lanes_max or not (self._first or self._last):
             return None
         rivals = _Rivals(self._recent(now_ms))
@@ -70,7 +80,7 @@ class LaneQueue:
         last = self._next(self._last, rivals) if is_due and not self._full_share() else None
         if last:
             if first:
-                self.add(first)
+                self._push(first)
             self._passes = 0
             return last
         if first and self._last:
@@ -120,7 +130,7 @@ class LaneQueue:
 
     def _keeping_out(self, entry: SqlEntry, now_ms: int) -> list[SqlEntry]:
         """Return the running entries because of which an entry could not use a free lane."""
-        if ahead := self._ahead_of(entry):
+        if ahead := self.lines.ahead_of(entry, now_ms) or self._ahead_of(entry):
             return ahead
         level = _level(entry)
         rivals = (one for one in self._recent(now_ms) if level or _level(one))
@@ -147,7 +157,9 @@ def _is_on_trial(entry: SqlEntry) -> bool:
 
 
 def _level(entry: SqlEntry) -> int:
-    return ALONE if _is_on_trial(entry) else entry.lost_calls
+    if _is_on_trial(entry):
+        return ALONE
+    return max(entry.lost_calls, ALONE_IN_KIND if rules.reruns_alone(entry.lost_runs) else 0)
 
 
 class _Rivals:

@@ -47,8 +47,6 @@ class DecidingCore(SharedCore, Protocol):
 
     def end_before(self, transaction: str, execution: int) -> None: ...
 
-    def fail(self, entry: SqlEntry, failure: Failure) -> None: ...
-
     def rerun(self, work: Work, failure: Failure) -> None: ...
 
 
@@ -104,7 +102,11 @@ class LastCommits:
         """Find out whether a COMMIT has taken effect after all."""
         seal = entry.messages[len(entry.answers)]
         self._core.drop(entry)
-        self.ask(seal, failure, is_replay=entry.recorded_steps is not None)
+        if failure.cause in jobs.NOT_SERIALIZABLE:
+            # With this answer, the server itself has said that it has rolled the transaction back.
+            self._core.rerun(seal, failure)
+        else:
+            self.ask(seal, failure, is_replay=entry.recorded_steps is not None)
 
     def answer_new_shard(self, work: Work) -> None:
         """Answer a FENCE_OFF, whose `execution` is the last that an earlier shard can have.
