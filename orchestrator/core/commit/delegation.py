@@ -3,7 +3,8 @@
 The decision travels with the decider's seal, once every other vote is durable, and is stored in the
 receipt. Until the decider answers, the flow counts as deciding, so nothing aborts it, reruns it or
 releases its other votes. Everything else then waits as usual, until the log has a copy of the
-decision. If the shard dies before that, its successor asks the decider; see `in_doubt`.
+decision; see `seal_order`. If the shard dies before that, its successor asks the decider; see
+`in_doubt`.
 """
 
 from __future__ import annotations
@@ -53,19 +54,19 @@ class Delegation:
 
     def _on_committed(self, txn: Transaction, seal: StepProgress, reply: Reply) -> None:
         """The order has committed. The log's reply to the copy goes to `Decisions.on_decided`."""
-        assert txn.deciding is not None
         self._delivery.service_limits.on_answer(seal, reply.attempt, self._call.now_ms)
         txn.move_step(seal, StepEvent.VOTE_YES)
         txn.set_result(seal, reply.result)
         seal.note_commit(has_callbacks=reply.has_callbacks)
         seal.stop_timer()
-        self._call.append(txn.deciding)
+        self._decisions.seal_order.on_committed(seal)
 
     def _on_refused(self, txn: Transaction, seal: StepProgress, reply: Reply) -> None:
         """The execution has not committed and never can, so the flow is undecided again.
 
         After DOUBTED, the flow's `transact_` steps run again in a new execution. NO aborts it.
         """
+        self._decisions.seal_order.remove(txn)
         txn.withdraw_proposal()
         # A cancel or the deadline may have come while the flow was deciding.
         if txn.cancelled:
