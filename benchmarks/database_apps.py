@@ -32,6 +32,7 @@ def pay(db: Any, order: Order, amount: int = 1) -> None:
 
 class Stock(DatabaseService):
     name = "stock"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_sell(self, db: Any, order: Order) -> None:
         sell(db, order)

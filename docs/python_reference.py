@@ -116,7 +116,7 @@ INTERNAL: Final = re.compile(
     |pack|flow_control|service_limits|validate_input|encode_input|decode_input|business_key_of
     |opening_inputs|delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader
     |encode|read|event_named|encode_value|read_value|encode_again|sample|saga|serializable
-    |connection_options|isolation_level|check_database|databases|web_services|external_operations|payload|draw
+    |connection_options|check_database|databases|web_services|external_operations|payload|draw
     |draw_saga|add|adapt_input|migrated|wrong_errors|count|endpoint|renamed""",
     re.VERBOSE,
 )

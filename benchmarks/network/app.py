@@ -19,6 +19,7 @@ class Order(BaseModel):
 
 class Wallets(DatabaseService):
     name = "wallets"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_pay(self, db: Any, order: Order) -> None:
         db.execute(PAY, [1, order.number % ROWS])
@@ -26,6 +27,7 @@ class Wallets(DatabaseService):
 
 class Stock(DatabaseService):
     name = "stock"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_sell(self, db: Any, order: Order) -> Refused | None:
         db.execute(INSERT, [order.number, order.item])

@@ -10,6 +10,7 @@ from raytx import App, DatabaseService, Flow, Refused
 
 class Wallets(DatabaseService):
     name = "wallets"
+    transaction_isolation = "READ COMMITTED"
 
     def prepare_pay(self, db: Any, order: Order) -> None:
         db.execute(PAY, [1, order.number % ROWS])
@@ -20,6 +21,7 @@ class Wallets(DatabaseService):
 
 class Stock(DatabaseService):
     name = "stock"
+    transaction_isolation = "READ COMMITTED"
 
     def prepare_sell(self, db: Any, order: Order) -> Refused | None:
         db.execute(INSERT, [order.number, order.item])

@@ -28,6 +28,11 @@ def isolation_of(service: object) -> str:
     return _level_of(_setting(service, "transaction_isolation", ""))
 
 
+def level_of(service: Any) -> str:
+    """Return the level of a service's steps in lower case, or "" if its web app chooses that."""
+    return isolation_of(service) or ("" if service.raytx_prepares_early else "serializable")
+
+
 def settings_outlast_commits_of(service: object) -> bool | None:
     outlast: bool | None = _setting(service, "settings_outlast_commits", None)
     return outlast

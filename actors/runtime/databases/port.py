@@ -63,10 +63,7 @@ class Dialect(Protocol):
     def setting_warnings(self, service: Any, options: Mapping[str, Any]) -> Iterable[str]:
         """Describe the settings with which a step differs from the app's own connections."""
 
-    def isolation_of_django(self, options: Mapping[str, Any]) -> str:
-        """Return the level that an alias's `OPTIONS` choose, in lower case, or ""."""
-
-    def check_database(self, service: Any) -> None:
+    def check_database(self, service: Any, *, needs_votes: bool) -> None:
         """Raise E_CONFIG if the server answers, but cannot be used. This changes nothing.
 
         Refuse tables without rollback, and any isolation level, `engine` or kind of handler that

@@ -43,6 +43,7 @@ from raytx.deploy.check.required_fields import (
 )
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.deploy.databases.open_votes import noted_votes
+from raytx.deploy.databases.own_databases import check_database
 from raytx.deploy.databases.setting_warnings import setting_warnings
 from raytx.deploy.input_rules import input_rules_of
 from raytx.deploy.launch import worker_counts
@@ -471,8 +472,8 @@ class _Worker:
         if checks_settings:
             for service in app.services:
                 service.check_settings()
-            for database in app.databases.values():
-                database.check_database()
+            for name in app.databases:
+                check_database(app, name)
         shapes = {name: shape_of(saga) for name, saga in newest(app.flows).items()}
         workers = worker_counts(app)
         rules = input_rules_of(app, self._app_path)

@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.protocol.barriers import owner_of
-from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.app import App, needs_votes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.storage.place import Place, lost_period
@@ -192,9 +192,14 @@ def address_of(service: Any) -> str:
     return name_of(options)
 
 
+def check_database(app: App, name: str) -> None:
+    """Raise E_CONFIG if a service's database cannot take part in this app's transactions."""
+    app.databases[name].check_database(needs_votes=needs_votes(app, name))
+
+
 def need_for_votes(app: App) -> str:
     """Say which of an app's services need a server with prepared transactions."""
-    names = [name for name, service in app.databases.items() if service.raytx_needs_votes]
+    names = [name for name in app.databases if needs_votes(app, name)]
     if not names:
         return "no service needs prepared transactions"
     need = "services {} need" if names[1:] else "service {} needs"

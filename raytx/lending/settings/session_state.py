@@ -52,6 +52,7 @@ AND (oid >= 16384 OR proname ~ '^lo_|^lowrite|^pg_notify') LIMIT 1"""
 _OF_FUNCTIONS: Final = Effect.LOCKS | Effect.LOCKS_ADVISORY | Effect.SETS
 _OWN_SETTINGS: Final = frozenset(
     {"application_name", "lock_timeout", "statement_timeout", "idle_in_transaction_session_timeout"}
+    | {"enable_seqscan", "jit"}
 )
 _LOCK_AGAIN: Final = """
 SELECT CASE WHEN objsubid = 1 AND mode = 'ShareLock' THEN {lock}_shared(key)

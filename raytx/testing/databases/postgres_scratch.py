@@ -92,7 +92,7 @@ class PostgresScratch:
 
     def check(self) -> None:
         with self.confining():
-            check_database(self.settings)
+            check_database(self.settings, needs_votes=self.settings.raytx_needs_votes)
             with closing(link_opener(Connector(self.settings))()) as link:
                 if link.rows("SELECT current_database()") != [[self.name]]:
                     problem = (

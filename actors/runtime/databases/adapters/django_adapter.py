@@ -21,7 +21,7 @@ from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError
 
 from raytx.actors.runtime.databases.adapters import sql_methods
-from raytx.actors.runtime.databases.dialect import OF_VENDOR, POSTGRES, dialect_named, dialect_of
+from raytx.actors.runtime.databases.dialect import OF_VENDOR, dialect_named, dialect_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.lending.app_errors import UnsupportedCodeError
@@ -103,12 +103,6 @@ def options_of_alias(service: str, alias: str) -> dict[str, Any]:
 
 def option_of_alias(alias: str, name: str) -> Any:
     return connections[alias].settings_dict["OPTIONS"].get(name)
-
-
-def isolation_of_alias(alias: str) -> str:
-    wrapper = connections[alias]
-    dialect = dialect_named(OF_VENDOR.get(wrapper.vendor, POSTGRES))
-    return dialect.isolation_of_django(wrapper.settings_dict["OPTIONS"])
 
 
 def checked_call(wrapper: Any, loan: Loan | None, call: Callable[[], Any]) -> Any:

@@ -25,11 +25,6 @@ from raytx.hazards.rules import HazardRules
 from raytx.orchestrator.errors import config_error
 
 
-def isolation_of_django(options: Mapping[str, Any]) -> str:
-    """Django has a default of its own. With None, it keeps the server's."""
-    return str(options.get("isolation_level", "read committed") or "").lower()
-
-
 def explain_full_server(_options: Mapping[str, Any], _refusal: str) -> str:
     return (
         "no connection is free: raytx's services share them with your other programs, and SHOW "

@@ -41,13 +41,12 @@ _USES_RECEIPTS: Final = (
 )
 
 
-def check_database(service: Any) -> None:
+def check_database(service: Any, *, needs_votes: bool) -> None:  # noqa: ARG001 - XA is always on
     options = service.connection_options()
     problems = list(_service_problems(service))
-    isolation = isolation_of(service) or service.isolation_level()
     try:
         with closing(MysqlConnection(MysqlLink(options), "")) as connection:
-            problems += [*server_problems(connection, isolation)] or _lacks(connection)
+            problems += [*server_problems(connection)] or _lacks(connection)
             if tables := [name for (name,) in connection.rows(_OTHER_ENGINES)]:
                 problems.append(
                     f"no rollback would undo a write to {', '.join(tables)}: run ALTER TABLE ... "
@@ -84,19 +83,12 @@ def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
             )
 
 
-def server_problems(connection: MysqlConnection, isolation: str) -> Iterator[str]:
-    """Describe what keeps new transactions from running. `isolation` is the service's own level."""
+def server_problems(connection: MysqlConnection) -> Iterator[str]:
+    """Describe what keeps new transactions from running."""
     (values,) = connection.rows(f"SELECT {', '.join(f'@@{name}' for name in _SETTINGS)}")
     for (name, needed), value in zip(_SETTINGS.items(), values, strict=True):
         if value != needed:
             yield f"set the server's {name} to {'ON' if needed == '1' else needed}"
-    default = connection.link.state.isolation
-    if not isolation and default != _LEVELS[0]:
-        yield (
-            f"its code runs at {default.upper()} without raytx, and may rely on that level's locks "
-            f"on absent rows: {_CHOOSE_LEVEL}"
-        )
-    yield from _level_problems(isolation)
 
 
 def server_of(connection: MysqlConnection, database: str) -> DatabaseServer:
@@ -121,7 +113,7 @@ def _service_problems(service: Any) -> Iterator[str]:
             "MySQL cannot lend a step's transaction to the sessions of an `engine`: remove that "
             "attribute, and pass `db` to your code"
         )
-    yield from _level_problems(isolation_of(service) or service.isolation_level())
+    yield from _level_problems(isolation_of(service)) if service.bound else ()
     yield from row_count_problems(service)
     for name, kind in handlers_of(service):
         if is_async(type(service), name):
@@ -131,7 +123,9 @@ def _service_problems(service: Any) -> Iterator[str]:
 
 
 def _level_problems(isolation: str) -> Iterator[str]:
-    if isolation and isolation not in _LEVELS:
+    if not isolation:
+        yield f"its code may rely on the locks of the level that it has had so far: {_CHOOSE_LEVEL}"
+    elif isolation not in _LEVELS:
         yield f"at MySQL's {isolation.upper()}, a step can lose updates silently: {_CHOOSE_LEVEL}"
 
 

@@ -43,7 +43,6 @@ class SessionState:
     Attributes:
         commands: these reset the session, and prepare it for raytx's own statements.
         in_flow: the assignments that then turn it into the app's session.
-        isolation: the level of a connection without raytx, in lower case.
         ignored: describes the settings that no step gets.
     """
 
@@ -60,10 +59,9 @@ class SessionState:
             with suppress(Denied):
                 self._copy_init_connect(init_connect)
         self._run_init_command(init_command)
-        self.database, self.sql_mode, level, *values = self._values(
-            "DATABASE()", "@@sql_mode", "@@transaction_isolation", *map("@@{}".format, _NEUTRAL)
+        self.database, self.sql_mode, *values = self._values(
+            "DATABASE()", "@@sql_mode", *map("@@{}".format, _NEUTRAL)
         )
-        self.isolation = level.lower().replace("-", " ")
         apps = {
             name: own for name, own in zip(_NEUTRAL, values, strict=True) if own != _NEUTRAL[name]
         }

@@ -12,11 +12,7 @@ from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.port import DatabaseServer, Handler, Warn
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS, DatabaseConnection
 from raytx.actors.runtime.databases.postgres.connection import options_of as options_of
-from raytx.actors.runtime.databases.postgres.django_options import (
-    ignored_options,
-    leave_out_denied,
-    level_for_steps,
-)
+from raytx.actors.runtime.databases.postgres.django_options import ignored_options, leave_out_denied
 from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.postgres.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.postgres.requirements import check_database as check_database
@@ -44,11 +40,6 @@ def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
         yield from ignored_options(service, options, options_of_alias(service.name, service.alias))
 
 
-def isolation_of_django(options: Mapping[str, Any]) -> str:
-    level = options.get("isolation_level")
-    return psycopg.IsolationLevel(level).name.lower().replace("_", " ") if level else ""
-
-
 def server_of(connection: DatabaseConnection, database: str) -> DatabaseServer:
     ((started,),) = connection.rows("SELECT extract(epoch FROM pg_postmaster_start_time())")
     return DatabaseServer(started, connection.votes_max(), database, limits=connection.limits())
@@ -70,7 +61,6 @@ def session_on(on: DatabaseConnection, service: Any, warn: Warn, rules: HazardRu
 
         of_alias = option_of_alias(service.alias, "options")
         leave_out_denied(of_alias, on.link.driver)
-        session.level_of_alias = level_for_steps(of_alias, on.link.driver.info.options)
     return session
 
 

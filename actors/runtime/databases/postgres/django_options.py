@@ -12,11 +12,9 @@ from weakref import WeakKeyDictionary
 
 import psycopg
 
-from raytx.lending.savepoints.own_sql import ISOLATION_LEVELS
 from raytx.orchestrator.storage.postgres.connection import connect
 from raytx.orchestrator.storage.postgres.watched import watched_link
 
-LEVEL: Final = "default_transaction_isolation"
 _REPLACED: Final = {"lock_timeout": "lock_timeout_ms", "statement_timeout": "statement_timeout_ms"}
 # These have no effect, or cannot be set, once a transaction has begun.
 _AT_LOGIN: Final = re.compile(
@@ -50,11 +48,6 @@ def settings_for_step(of_alias: str | None, db: psycopg.Connection[Any]) -> dict
         for name, value in settings_in(of_alias).items()
         if name not in skipped and not _AT_LOGIN.fullmatch(name)
     }
-
-
-def level_for_steps(of_alias: str | None, of_connection: str) -> str:
-    level = settings_in(of_alias).get(LEVEL, "").lower()
-    return level if level in ISOLATION_LEVELS and LEVEL not in settings_in(of_connection) else ""
 
 
 def ignored_options(

@@ -22,12 +22,12 @@ SELECT coalesce(bool_and(has_table_privilege(to_regclass('raytx_receipts'), one)
 FROM unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) one"""
 
 
-def check_database(service: Any) -> None:
+def check_database(service: Any, *, needs_votes: bool) -> None:
     options = service.connection_options()
     where = f"service {service.name!r} cannot use {name_of(options)}"
     try:
         with closing(DatabaseConnection(link_opener(Connector(service))(), "")) as connection:
-            if service.raytx_needs_votes and not connection.votes_max():
+            if needs_votes and not connection.votes_max():
                 raise config_error(without_votes(service.name, service.connections_max))
             if not may_use_receipts(connection):
                 raise config_error(

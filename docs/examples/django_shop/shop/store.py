@@ -17,7 +17,7 @@ def lock_order(order_id: str, *statuses: str) -> Order | Refused:
 
 class Store(DjangoService):
     name = "store"
-    commits_last = True
+    transaction_isolation = "READ COMMITTED"
 
     def query_price(self, db: Connection, sku: str) -> int | Refused:
         product = Product.objects.filter(sku=sku).first()

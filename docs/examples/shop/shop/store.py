@@ -17,7 +17,7 @@ def lock_order(db: Session, order_id: str, *statuses: str) -> Order | Refused:
 class Store(DatabaseService):
     name = "store"
     engine = engine
-    commits_last = True
+    transaction_isolation = "READ COMMITTED"
 
     def query_price(self, db: Session, sku: str) -> int | Refused:
         product = db.get(Product, sku)

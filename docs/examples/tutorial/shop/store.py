@@ -5,7 +5,6 @@ from raytx import DatabaseService, Refused
 
 class Store(DatabaseService):
     name = "store"
-    commits_last = True  # its `transact_` steps end with a plain COMMIT, on any server
 
     def transact_take(self, db: Connection, sku: str) -> Refused | None:
         take = "UPDATE stock SET count = count - 1 WHERE sku = %s AND count > 0"
