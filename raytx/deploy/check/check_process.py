@@ -24,6 +24,7 @@ from typing import IO, BinaryIO, Final, NamedTuple
 import msgspec
 
 from raytx.deploy.check.app_definitions import definitions_of, is_unchanged, stored_definitions
+from raytx.deploy.check.changed_defaults import changed_defaults
 from raytx.deploy.check.deploy_check import next_requests, obstacles_of, open_steps, unfinished_in
 from raytx.deploy.check.left_out import left_out_warnings
 from raytx.deploy.check.migration_check import (
@@ -168,8 +169,17 @@ def obstacles_of_loaded(place: Place, app: App, definitions: Definitions) -> lis
 
 
 def _must_check(place: Place, definitions: Definitions | None) -> bool:
-    if place.manifest() is None or is_unchanged(stored_definitions(place), definitions):
+    if place.manifest() is None:
         return False
+    before = stored_definitions(place)
+    if is_unchanged(before, definitions):
+        return False
+    if (
+        before
+        and before.databases
+        and (not definitions or any(changed_defaults(before, definitions)))
+    ):
+        return True
     with closing(place.read_log_of_any_release()) as log:
         if unfinished_in(log) or decode_pins(log.meta.get(PINS)):
             return True

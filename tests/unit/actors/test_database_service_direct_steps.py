@@ -45,5 +45,5 @@ def test_other_locking_services_have_no_direct_steps(base):
 
 
 def test_only_transact_handlers_need_prepared_transactions():
-    assert not service(rollback_move=rollback).raytx_needs_votes
-    assert service(rollback_move=None, transact_add=prepare).raytx_needs_votes
+    assert not service(rollback_move=rollback, commits_last=False).raytx_needs_votes
+    assert service(rollback_move=None, transact_add=prepare, commits_last=False).raytx_needs_votes

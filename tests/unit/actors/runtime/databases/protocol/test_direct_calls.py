@@ -14,6 +14,7 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 from raytx.actors.runtime.handlers.suspects import Mark
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
+from raytx.orchestrator.core.policy.services import LOST_RUNS_TO_PAUSE
 from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
 from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of, oldest_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status
@@ -357,7 +358,6 @@ def test_a_prepare_that_gets_its_lane_during_an_outage_does_not_run_unchecked():
     ("cause", "said"),
     [
         (FailureCause.LOCKED, (Status.NOT_YET, "")),
-        (FailureCause.STALE, (Status.NOT_YET, "")),
         (FailureCause.CONFLICT, (Status.NOT_YET, "")),
         (FailureCause.MISFIT, (Status.NO, "E_ANY")),
         (FailureCause.UNREACHABLE, (Status.NOT_SERVING, "E_ANY")),
@@ -371,6 +371,18 @@ def test_a_failure_goes_to_the_shard_and_the_service_never_retries(kind, cause, 
     rig.answer(jobs.Begin, Failure(cause, "E_ANY", "why"))
     assert (rig.said, rig.replies[0].message) == (said, "why")
     assert rig.kinds_of_jobs() == [jobs.Finish]
+
+
+@pytest.mark.parametrize("cause", jobs.NOT_SERIALIZABLE)
+@pytest.mark.parametrize("kind", [PREPARE, ROLLBACK])
+def test_a_serialization_failure_uses_an_attempt_only_if_it_keeps_coming(kind, cause):
+    rig = DirectRig().call(kind)
+    for _ in range(LOST_RUNS_TO_PAUSE):
+        rig.answer(jobs.Begin, Failure(cause, "", "why"))
+        rig.answer(jobs.Finish, jobs.Finished(0))
+    *excused, last = rig.replies
+    assert [reply.is_excused for reply in excused] == [True] * (LOST_RUNS_TO_PAUSE - 1)
+    assert (last.status, rig.jobs) == (Status.NOT_YET, [])
 
 
 def test_an_error_keeps_its_reason():

@@ -1,0 +1,133 @@
+"""The losers of serialization conflicts run again one after another."""
+
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause
+from raytx.actors.runtime.databases.protocol.rerun_lines import PROBE_AFTER, TURN_MS_MAX
+from raytx.orchestrator.core.policy.services import LOST_RUNS_TO_ALONE, LOST_RUNS_TO_PAUSE
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.messages import SEAL, Kind, Status
+from unit.actors.runtime.databases.core_rig import DatabaseCoreRig
+
+FLOWS = [oldest_id(1_000 + number) for number in range(40)]
+FIRST, SECOND, THIRD, NEW = FLOWS[:4]
+
+
+class LinesRig(DatabaseCoreRig):
+    def __init__(self):
+        super().__init__(lanes=8)
+        self.executions = {}
+
+    @property
+    def running(self):
+        return [entry.transaction for entry in self.core.lanes.by_lane.values()]
+
+    def run(self, txn, **more):
+        self.executions[txn] = self.executions.get(txn, 0) + 1
+        self.send(txn, execution=self.executions[txn], **more)
+
+    def lose(self, txn, cause=FailureCause.STALE):
+        self._answer_for(txn, jobs.Began(None, 0, failure=Failure(cause, "", "conflict")))
+        self.answer(jobs.Finish, jobs.Finished(0))
+
+    def commit(self, txn):
+        execution = self.executions[txn]
+        self._answer_for(txn, jobs.Began(None, self.core.mark, answer=jobs.Answer(b"")))
+        self.send(txn, operation=SEAL, position=1, execution=execution)
+        self.answer(jobs.Seal)
+        self.send(txn, Kind.COMMIT, execution=execution)
+        self.answer(jobs.Finish, jobs.Finished(0))
+
+    def with_losers(self, flows, cause=FailureCause.STALE, **more):
+        for txn in flows:
+            self.run(txn, **more)
+            self.lose(txn, cause)
+        for txn in flows:
+            self.run(txn, **more)
+        return self
+
+    def _answer_for(self, txn, began):
+        lane = self.core.entries[txn].lane
+        found = next(one for one in self.pending if one[0] == lane)
+        self.pending.remove(found)
+        self._call(found[2], began)
+
+
+def test_losers_take_turns_and_the_oldest_waiter_is_next():
+    rig = LinesRig().with_losers([SECOND, THIRD, FIRST])
+    for expected in (SECOND, FIRST, THIRD):
+        assert rig.running == [expected]
+        rig.commit(expected)
+    assert not rig.running
+
+
+def test_neither_a_new_flow_nor_another_line_waits():
+    rig = LinesRig().with_losers([FIRST, SECOND])
+    rig.run(NEW)
+    rig.with_losers([THIRD], FailureCause.ENTANGLED)
+    rig.with_losers([FLOWS[5]], operation="other")
+    assert rig.running == [FIRST, NEW, THIRD, FLOWS[5]]
+
+
+def test_a_caller_goes_before_older_background_work():
+    rig = LinesRig().with_losers([FIRST, SECOND], has_no_caller=True).with_losers([THIRD])
+    rig.commit(FIRST)
+    assert rig.running == [THIRD]
+
+
+def test_a_rerun_that_hangs_keeps_the_others_waiting_only_for_a_while():
+    rig = LinesRig().with_losers([FIRST, SECOND])
+    rig.free_lanes(TURN_MS_MAX - 1)
+    assert rig.running == [FIRST]
+    rig.free_lanes(1)
+    assert rig.running == [FIRST, SECOND]
+
+
+def test_a_flow_that_aborts_in_the_line_or_in_its_turn_is_passed():
+    rig = LinesRig().with_losers([FIRST, SECOND, THIRD])
+    for txn in (SECOND, FIRST):
+        rig.send(txn, Kind.ROLLBACK, execution=2)
+    rig.answer(jobs.Finish, jobs.Finished(0))
+    assert rig.running == [THIRD]
+
+
+def test_a_line_widens_while_its_reruns_do_not_collide_and_narrows_when_they_do():
+    rig = LinesRig().with_losers(FLOWS)
+    for _ in range(PROBE_AFTER):
+        (only,) = rig.running
+        rig.commit(only)
+    for txn in rig.running:
+        rig.commit(txn)
+    assert len(rig.running) == 3
+    for txn in rig.running[:2]:
+        rig.lose(txn)
+    assert len(rig.running) == 1
+
+
+def test_a_flow_that_keeps_losing_keeps_new_flows_out_once():
+    rig = LinesRig()
+    rig.run(FIRST)
+    for _ in range(LOST_RUNS_TO_ALONE):
+        rig.lose(FIRST)
+        rig.run(FIRST)
+    rig.run(NEW)
+    assert rig.running == [FIRST]
+    rig.lose(FIRST)
+    rig.run(FIRST)
+    assert rig.running == [NEW, FIRST]
+
+
+def test_a_loser_is_told_at_once_until_it_has_lost_too_often():
+    rig = LinesRig()
+    for _ in range(LOST_RUNS_TO_PAUSE):
+        rig.run(FIRST)
+        rig.lose(FIRST)
+    assert [reply.status for reply in rig.replies].count(Status.DOUBTED) == LOST_RUNS_TO_PAUSE - 1
+    rig.tick(1)
+    assert rig.replies[-1].status is Status.DOUBTED
+
+
+def test_an_older_flow_in_a_line_wounds_a_rerun_that_may_be_waiting_for_it():
+    rig = LinesRig().with_losers([SECOND, FIRST])
+    rig.answer(jobs.Begin, jobs.Began(None, 0, answer=jobs.Answer(b"")))
+    rig.tick(100)
+    assert [(one.transaction, one.wound) for one in rig.inquiries] == [(SECOND, True)]
