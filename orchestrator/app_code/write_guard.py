@@ -36,6 +36,10 @@ _guarded: list[Path] = []
 _is_own: ContextVar[bool] = ContextVar("is_own", default=False)
 
 
+class CodeWriteError(PermissionError):
+    """The app has tried to write into a copy of its code."""
+
+
 def guard(copy: Path) -> None:
     """Make every later write of this process into a folder raise `PermissionError`."""
     if not _guarded:
@@ -65,7 +69,7 @@ def _check(event: str, arguments: tuple[Any, ...]) -> None:
         for copy in _guarded:
             if path.is_relative_to(copy) and BYTECODE not in path.relative_to(copy).parts:
                 text = _REFUSAL + _FOR_SQLITE if event == "sqlite3.connect" else _REFUSAL
-                raise PermissionError(errno.EACCES, text, str(path))
+                raise CodeWriteError(errno.EACCES, text, str(path))
 
 
 def _written_paths(event: str, arguments: tuple[Any, ...]) -> Iterator[Path]:

@@ -11,7 +11,7 @@ from polling import WAIT_S, until
 from raytx import connect
 from raytx.deploy.code_copy import copy_code
 from raytx.deploy.connection import gateway_client
-from raytx.deploy.connection.attachment import app_for_client
+from raytx.deploy.connection.attachment import import_deployed
 from raytx.deploy.connection.wait_reason import WaitReason
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
@@ -193,4 +193,4 @@ def test_an_unrelated_module_with_the_apps_name_is_named(contender, tmp_path, mo
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delitem(sys.modules, "tallies")
     with pytest.raises(DefiniteError, match=rf"{tmp_path}.*same name.*rename one"):
-        app_for_client(place_at(active.place.data), active.record)
+        import_deployed(place_at(active.place.data), active.record, APP)

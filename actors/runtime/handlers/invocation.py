@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import traceback
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from raytx.actors.runtime.handler_state.quantities import AmountError, TooLittle
 from raytx.actors.runtime.handler_state.state import OperationState
 from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error, traceback_end
+from raytx.orchestrator.app_code.write_guard import CodeWriteError
 from raytx.orchestrator.definitions.no_result import NOT_AN_EXCEPTION
 from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.definitions.tx import Abort
@@ -29,18 +31,22 @@ _NO_RESULTS: Final = (Refused, NotYet)
 class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
     """A request that can never be prepared or performed. Its arguments are (code, message)."""
 
+    # Whether the external call that has failed in this way has left no request in flight.
+    is_at_rest = False
+
 
 class _WrongResultError(DefiniteError, TypeError):
     """A handler has returned a value that does not match its annotation."""
 
 
-def raised_refusal(error: BaseException) -> RefusedRequest | None:
-    """Explain the mistake if a handler has raised `Abort` or `Refused`, which no retry cures."""
+def incurable_mistake(error: BaseException) -> RefusedRequest | None:
+    """Explain a mistake that no retry cures: a raised `Abort` or `Refused`, or a refused write."""
+    if isinstance(error, CodeWriteError):
+        return RefusedRequest(ErrorCode.SERVICE_DEFINITION, clipped(describe_failure(error)))
     if isinstance(error, BaseExceptionGroup):
-        if not all(map(raised_refusal, error.exceptions)):
-            return None
-        wrong = "its refusal"
-    elif isinstance(error, Abort):
+        mistakes = [incurable_mistake(member) for member in error.exceptions]
+        return mistakes[0] if all(mistakes) else None
+    if isinstance(error, Abort):
         wrong = "Abort"
     elif type(error) is TypeError and error.args == (NOT_AN_EXCEPTION,):
         # Python discards the raised object. A retry is just what `raise NotYet()` asks for.
@@ -57,7 +63,7 @@ def raised_refusal(error: BaseException) -> RefusedRequest | None:
 
 def describe_raised(error: BaseException) -> str:
     """Describe the exception of a handler that could have returned `Refused`."""
-    mistake = raised_refusal(error)
+    mistake = incurable_mistake(error)
     return mistake.args[1] if mistake else describe_failure(error)
 
 
@@ -113,9 +119,11 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
     try:
         return await operation.call_external(command, request, returned)
     except Exception as error:
-        mistake = None if command.kind is Kind.ROLLBACK else raised_refusal(error)
+        mistake = None if command.kind is Kind.ROLLBACK else incurable_mistake(error)
         if mistake is None:
             raise
+        # The error that the handler was dealing with may be a timeout, and any task may be its own.
+        mistake.is_at_rest = error.__context__ is None and len(asyncio.all_tasks()) == 1
     if not operation.is_async:
         # Only the prepare can undo the effect of an `ask_x`, which is therefore always retried.
         raise mistake
@@ -146,7 +154,7 @@ def run_handler(
             raise RefusedRequest(ErrorCode.INVALID_INPUT, describe_failure(error)) from error
         result = Refused(ErrorCode.TOO_LITTLE, str(error))
     except Exception as error:
-        if (mistake := raised_refusal(error)) is None:
+        if (mistake := incurable_mistake(error)) is None:
             raise
         if operation.calls_outside:
             raise DefiniteError(ErrorCode.SERVICE_ERROR, mistake.args[1]) from error

@@ -235,7 +235,7 @@ def test_many_idle_writers_overlap_unless_that_would_change_their_result(
         (Refused, {TypeError: "LISTED"}, "LISTED"),
     ],
 )
-def test_a_raised_refusal_is_a_mistake_unless_it_is_listed(site_with, raised, refusals, code):
+def test_a_incurable_mistake_is_a_mistake_unless_it_is_listed(site_with, raised, refusals, code):
     def work(_):
         raise raised("NO")
 

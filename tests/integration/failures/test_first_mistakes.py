@@ -117,7 +117,7 @@ def command(client, *words):
 
 @pytest.mark.parametrize("way", RAISED)
 @pytest.mark.parametrize("step", ["shelf.put", "card.pay"])
-def test_a_raised_refusal_fails_at_once_and_is_undone(step, way):
+def test_a_incurable_mistake_fails_at_once_and_is_undone(step, way):
     scenario = given(app).submitted("strict", Plan(steps=[step], way=way))
     ended = scenario.expect("ABORTED", "E_SERVICE_DEFINITION")
     assert ended.stored("shelf") == {}
@@ -129,7 +129,7 @@ def test_a_raised_not_yet_is_still_retried():
     given(app).submitted("strict", Plan(steps=["card.pay"], way="later")).expect("COMMITTED")
 
 
-def test_the_contract_check_finds_a_raised_refusal():
+def test_the_contract_check_finds_a_incurable_mistake():
     assert "cannot raise Abort" in str(check_service(shelf, {"put": ["", "abort"]}))
 
 

@@ -76,7 +76,7 @@ def test_the_feed_has_each_commit_with_its_content(
         saga, flow = client.changes(follow=False)
         ann, bob = ({"what": name, "period": 1} for name in ("ann", "bob"))
         assert saga.key == "ann"
-        assert saga.saga == "fee"
+        assert saga.flow == "fee"
         assert saga.labels == {"what": "ann"}
         assert saga.input == ann
         assert saga.results == {"charge": ann}

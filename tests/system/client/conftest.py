@@ -3,11 +3,10 @@
 import pytest
 
 from raytx import connect
-from system.client import club
 
 
 @pytest.fixture
 def host(tmp_path):
     """The client that runs the deployment on `tmp_path`."""
-    with connect(tmp_path, app=club.app, in_process=True) as client:
+    with connect(tmp_path, app="system.client.club:app", in_process=True) as client:
         yield client

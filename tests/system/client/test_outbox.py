@@ -50,7 +50,7 @@ def test_submits_that_wait_for_room_are_handed_over(tmp_path, monkeypatch):
     with connect(tmp_path, app=club.app, in_process=True, settings=settings) as client:
         for _ in range(60):
             client.submit("join", {}, wait_ms=600_000)
-    with connect(tmp_path, in_process=True) as client:
+    with connect(tmp_path, app=club.app, in_process=True) as client:
         assert len(client.transactions(TransactionQuery(limit=99)).answer()) == 60
 
 
@@ -82,14 +82,16 @@ def test_an_event_that_has_lost_a_race_is_logged_but_not_raised(host, tmp_path, 
 
 
 @pytest.mark.parametrize("is_copy", [False, True])
-def test_permanent_refusals_are_logged_but_not_raised(host, tmp_path, caplog, is_copy):
+def test_unread_permanent_refusals_are_logged_and_raised(host, tmp_path, caplog, is_copy):
     for key in ("read", "missed"):
         assert host.submit("join", {}, key=key).outcome(WAIT_S).committed
-    with pickle.loads(pickle.dumps(host)) if is_copy else connect(tmp_path) as client:
-        handles = [client.submit("join", {"number": 1}, key=key) for key in ("read", "missed")]
-        client.signal("paid", {}, key="nobody")
-        with pytest.raises(DefiniteError):
-            handles[0].outcome(WAIT_S)
+    client = pickle.loads(pickle.dumps(host)) if is_copy else connect(tmp_path)
+    handles = [client.submit("join", {"number": 1}, key=key) for key in ("read", "missed")]
+    client.signal("paid", {}, key="nobody")
+    with pytest.raises(DefiniteError):
+        handles[0].outcome(WAIT_S)
+    with pytest.raises(DefiniteError, match=r"2 of .*\(missed, event paid for nobody\)"), client:
+        pass
     assert {one.levelname for one in caplog.records} == {"ERROR"}
     assert "1 of this client's requests were refused with E_KEY_CONFLICT (missed)" in caplog.text
     assert "E_UNKNOWN (event paid for nobody)" in caplog.text
