@@ -1,5 +1,6 @@
 """The changelog's upgrade steps that the pinned programs and names need. The tests change nothing else in them."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -7,6 +8,8 @@ from typing import Any
 EXAMPLE_EDITS = {"payments": {"sagas=": "flows="}}
 # The earlier names of `Call`'s fields. The constructor of 0.11.0 takes them, and the new projects before it read them.
 CALL_FIELDS = {"key": "reference", "request_key": "idempotency_key"}
+# A class's first line and docstring, and then the rest of its body.
+_DATABASE_SERVICE = re.compile(r'(?m)(^class \w+\((?:Database|Django)Service\):\n(?:    """[^"]*"""\n\n)?)((?:(?: .*)?\n)*)')
 
 
 def upgraded_examples(examples: dict[str, str]) -> dict[str, str]:
@@ -24,9 +27,27 @@ def upgraded_names(names: dict[str, Any]) -> dict[str, Any]:
     return names | {"raytx:Call": call | {"parameters": parameters}}
 
 
+def upgrade_database_services(folder: Path) -> None:
+    """Make each service in a folder's code, templates and pages name the level and the protocol that it has had."""
+    for pattern in ("*.py", "*.py.tmpl", "*.md"):
+        for file in folder.rglob(pattern):
+            source = file.read_text()
+            if _DATABASE_SERVICE.search(source):
+                file.write_text(_DATABASE_SERVICE.sub(_with_former_defaults, source))
+
+
 def upgrade_older_project(project: Path) -> None:
     file = project / "shop/payments.py"
     source = file.read_text()
     for before, after in CALL_FIELDS.items():
         source = source.replace(f"call.{before}", f"call.{after}")
     file.write_text(source)
+
+
+def _with_former_defaults(service: re.Match[str]) -> str:
+    head, body = service.groups()
+    if "transaction_isolation" not in body:
+        head += '    transaction_isolation = "READ COMMITTED"\n'
+    if "def transact_" in body and "commits_last" not in body:
+        head += "    commits_last = False\n"
+    return head + body

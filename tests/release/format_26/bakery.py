@@ -12,6 +12,7 @@ class Pastry(BaseModel):
 
 class Oven(DatabaseService):
     name = "oven"
+    transaction_isolation = "READ COMMITTED"
     commits_last = True
 
     def transact_bake(self, db: Connection, name: str) -> int:
