@@ -30,6 +30,11 @@ ONCE = RetryPolicy(attempts_max=1, attempt_timeout_ms=WAIT_S * 1_000)
 
 
 class Bank(DatabaseService):
+    """Prepares its transactions even as an app's only database."""
+
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
+
     def __init__(self, name: str, url) -> None:
         self.name = name
         self.calls = 0
@@ -50,8 +55,6 @@ class Bank(DatabaseService):
 
 
 class MysqlBank(Bank):
-    transaction_isolation = "READ COMMITTED"
-
     def transact_add(self, db: pymysql.Connection, request: tuple[int, int]) -> int | Refused:
         self.calls += 1
         cursor = db.cursor()

@@ -29,6 +29,8 @@ class Checkout(BaseModel):
 
 class OrderTables(DatabaseService):
     name = "orders"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_open(self, db: psycopg.Connection, order: Checkout) -> int:
         db.execute(_USE, order.rows[:1])

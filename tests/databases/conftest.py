@@ -17,17 +17,25 @@ def server(postgres_installed):
 
 
 def pytest_generate_tests(metafunc):
-    """Run the shared tests on both servers."""
+    """Run the shared tests on both servers, and at both isolation levels."""
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
+    others = []
     if "each_dialect" in marks and "postgres_only" not in marks:
-        servers = ["server", pytest.param("mysql", marks=pytest.mark.slow)]
-        metafunc.parametrize("rig", servers, ids=["postgres", "mysql"], indirect=True)
+        others.append(pytest.param("mysql", marks=pytest.mark.slow))
+    if "each_level" in marks and "rig" in metafunc.fixturenames:
+        others.append("serializable")
+    if others:
+        metafunc.parametrize("rig", ["postgres", *others], indirect=True)
 
 
 @pytest.fixture
 def rig(request, tmp_path):
-    server = request.getfixturevalue(getattr(request, "param", "server"))
+    variant = getattr(request, "param", "postgres")
+    server = request.getfixturevalue("mysql" if variant == "mysql" else "server")
     with BanksRig(server, tmp_path / "data") as banks:
+        if variant == "serializable":
+            banks.east.transaction_isolation = "SERIALIZABLE"
+            banks.west.transaction_isolation = "SERIALIZABLE"
         yield banks
     # Deleting all of these files at the end, once they have reached the disk, can take minutes.
     for url in banks.urls:

@@ -16,6 +16,7 @@ django.setup()
 
 class DecidingSite(DjangoService):
     name = "site"
+    transaction_isolation = "READ COMMITTED"
     commits_last = True
     workers = 2
 

@@ -32,6 +32,7 @@ def value_of(db, statement):
 
 class Depot(DatabaseService):
     name = "depot"
+    transaction_isolation = "READ COMMITTED"
     commits_last = True
 
     def transact_run(self, db: Connection, statement: str) -> str | Refused:

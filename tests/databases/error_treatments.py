@@ -54,6 +54,7 @@ _VARYING = re.compile(r" \([^()]*, line \d+.*|^ .*\n?|\w+ on /[^\s:]+", re.MULTI
 class Subject(DatabaseService):
     name = "subject"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_plain(self, db, request: int) -> None:
         self.work(db.cursor().execute)

@@ -31,6 +31,7 @@ class Transfer(BaseModel):
 
 class OnPostgres(DatabaseService):
     name = "postgres"
+    transaction_isolation = "READ COMMITTED"
     frees_rows_in_outages = True
 
     def transact_book(self, db: psycopg.Connection, entry: Entry) -> Refused | None:

@@ -279,6 +279,7 @@ def outcome_of(work, db):
 class OnPymysql(DatabaseService):
     name = "shop"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
     mysql_row_counts = "changed"
 
     def transact_work(self, db: pymysql.Connection, name: str) -> str:
@@ -293,6 +294,7 @@ class OnPymysql(DatabaseService):
 class OnSqlalchemy(DatabaseService):
     name = "shop"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_work(self, db: Session, name: str) -> str:
         return outcome_of(self.works[name], db)
@@ -305,6 +307,8 @@ class OnSqlalchemy(DatabaseService):
 
 class OnDjango(DjangoService):
     name = "shop"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_work(self, db, name: str) -> str:
         return outcome_of(self.works[name], connection)

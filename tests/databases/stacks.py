@@ -50,6 +50,8 @@ def without_raytx(work):
 
 class Plain(DatabaseService):
     name = "east"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_work(self, db: psycopg.Connection, request: int) -> None:
         self.found = self.work(db)

@@ -60,6 +60,8 @@ class DirectTill(DatabaseService):
 
 
 class Till(DirectTill):
+    commits_last = False
+
     def transact_add(self, db, request: tuple[int, int]) -> int:
         self.note(db, f"add {request[1]}")
         return self.add(db, request[1])

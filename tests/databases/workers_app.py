@@ -22,6 +22,7 @@ django.setup()
 
 class Site(DjangoService):
     name = "site"
+    transaction_isolation = "READ COMMITTED"
     workers = 2
 
     def transact_announce(self, db, name: str) -> int:
@@ -38,6 +39,7 @@ class Site(DjangoService):
 
 class Notes(DatabaseService):
     name = "notes"
+    transaction_isolation = "READ COMMITTED"
     workers = ENGINE_WORKERS
     engine = create_async_engine(URL.replace("postgresql:", "postgresql+asyncpg:"))
     refusals = {LookupError: "UNWANTED"}

@@ -28,6 +28,7 @@ recorder = Recorder(SkipTest, passes_through=TransactionManagementError)
 class Suite(DjangoService):
     name = "suite"
     alias = "default"
+    transaction_isolation = "READ COMMITTED"
     refusals = REFUSALS
 
     def transact_run(self, db: psycopg.Connection, number: int) -> Refused | None:

@@ -20,6 +20,7 @@ def pytest_collection_finish():
 
     class Suite(DatabaseService):
         name = "suite"
+        transaction_isolation = "READ COMMITTED"
         engine = config.db
         refusals = REFUSALS
 

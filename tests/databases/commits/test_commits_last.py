@@ -49,7 +49,7 @@ from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import first_execution
 from raytx.testing.postgres_server import PostgresServer
 
-pytestmark = pytest.mark.each_dialect
+pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level]
 CAPTURED = ["prepare card", "commit card"]
 
 

@@ -9,7 +9,7 @@ from databases.banks import ONCE, sql, transfer
 from polling import WAIT_S, until
 from raytx import DefiniteError, StepError
 
-pytestmark = pytest.mark.each_dialect
+pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level]
 
 
 def test_both_databases_commit_or_neither(rig):
@@ -207,12 +207,20 @@ def test_no_step_sees_the_session_of_an_earlier_one(rig):
 
 
 @pytest.mark.postgres_only
-def test_a_database_whose_default_is_serializable_stays_so(rig):
+@pytest.mark.parametrize(
+    ("named", "of_database", "level"),
+    [
+        (None, "read%5C%20committed", "serializable"),
+        ("READ COMMITTED", "serializable", "read committed"),
+    ],
+)
+def test_the_default_level_of_a_database_does_not_apply(rig, named, of_database, level):
     async def order(tx):
         return await tx.step("east.run", ["SHOW transaction_isolation"])
 
-    rig.east.url += "&options=-cdefault_transaction_isolation%3Dserializable"
-    assert rig.run(order).value == "serializable"
+    rig.east.transaction_isolation = named
+    rig.east.url += f"&options=-cdefault_transaction_isolation%3D{of_database}"
+    assert rig.run(order).value == level
 
 
 def test_queries_read_committed_rows_and_cannot_write(rig):

@@ -37,6 +37,7 @@ class Prompt(io.StringIO):
 
 class Desk(DatabaseService):
     name = "desk"
+    commits_last = False
     lock_timeout_ms = 20
     runs = 0
 
@@ -54,6 +55,7 @@ class Desk(DatabaseService):
 
 class AsyncDesk(DatabaseService):
     name = "desk"
+    commits_last = False
 
     async def transact_awaited(self, db: AsyncSession, _: str) -> None:
         self.prompt.stop()

@@ -33,6 +33,7 @@ django.setup()
 
 class Staff(DjangoService):
     name = "staff"
+    transaction_isolation = "READ COMMITTED"
     commits_last = True
 
     def transact_promote(self, db: Connection, username: str) -> int | Refused:

@@ -70,12 +70,17 @@ def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
 
 @pytest.mark.parametrize(
     ("level", "statement", "is_noted"),
-    [("SERIALIZABLE", NEW_ID, True), ("SERIALIZABLE", "SELECT 1", False), ("", NEW_ID, False)],
+    [
+        ("SERIALIZABLE", NEW_ID, True),
+        (None, NEW_ID, True),
+        ("SERIALIZABLE", "SELECT 1", False),
+        ("READ COMMITTED", NEW_ID, False),
+    ],
 )
 def test_a_call_that_conflicts_would_replace_is_noted(
     check, monkeypatch, level, statement, is_noted
 ):
-    monkeypatch.setattr(Bank, "isolation_level", lambda _: level.lower())
+    monkeypatch.setattr(Bank, "transaction_isolation", level)
     notes = [note for one in check(statement, parts=("contract",)).contracts for note in one.notes]
     assert any("cards.charge" in note and CURES in note for note in notes) == is_noted
 
@@ -110,6 +115,8 @@ def report_on(server, folder, east):
 
 class Teller(DatabaseService):
     name = "east"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_add(self, db: Session, request: tuple[int, int]) -> int | Refused:
         return Refused("NO_FUNDS")
@@ -126,7 +133,7 @@ class Teller(DatabaseService):
 def test_an_engine_is_led_to_the_scratch_database(check, server, tmp_path, driver):
     (east := Teller()).engine = new_engine("postgresql:///shop?host=/missing", driver)
     is_strict = driver == "psycopg"
-    east.transaction_isolation = "SERIALIZABLE" if is_strict else None
+    east.transaction_isolation = "SERIALIZABLE" if is_strict else "READ COMMITTED"
     report = report_on(server, tmp_path, east)
     assert not report.findings
     assert any("SERIALIZABLE" in note for note in report.notes) != is_strict

@@ -76,6 +76,7 @@ class Deposits(Service):
 class Harbour(DatabaseService):
     name = "harbour"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def prepare_reserve(self, db: Session, hire: Hire) -> Refused | None:
         taken = db.execute(sa.text("UPDATE boats SET free = free - 1 WHERE free > 0"))
@@ -390,6 +391,8 @@ def test_the_rows_are_put_back_without_firing_triggers(servers):
 def test_an_invariant_reads_the_scratch_database_through_django_but_no_other(servers, server):
     class DjangoHarbour(DjangoService):
         name = "harbour"
+        transaction_isolation = "READ COMMITTED"
+        commits_last = False
 
         def transact_book(self, db: psycopg.Connection, hire: Hire) -> None:
             db.execute("UPDATE boats SET free = 0")

@@ -47,6 +47,7 @@ class Enrolment(BaseModel):
 class School(DatabaseService):
     name = "school"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_run(
         self, db: Session, request: tuple[list[str], Enrolment]
@@ -271,6 +272,8 @@ def test_examples_race_on_every_kind_of_engine(check, driver):
 def test_examples_race_through_django(check):
     class DjangoSchool(DjangoService):
         name = "school"
+        transaction_isolation = "READ COMMITTED"
+        commits_last = False
 
         def transact_run(self, db, request: tuple[list[str], Enrolment]) -> Enrolment:
             with connection.cursor() as cursor:

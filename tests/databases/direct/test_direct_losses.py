@@ -217,6 +217,7 @@ def test_a_commit_that_a_late_predecessor_overtakes_is_not_taken_for_a_restore(r
 
 class OnEngine(DatabaseService):
     name = "east"
+    transaction_isolation = "READ COMMITTED"
 
     def prepare_hold(self, db: Session, amount: int) -> None:
         db.execute(text("INSERT INTO journal (what) VALUES (:what)"), {"what": f"hold {amount}"})

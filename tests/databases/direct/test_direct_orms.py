@@ -125,6 +125,7 @@ def test_on_commit_runs_once_after_the_commit_of_each_handler(rig, monkeypatch):
     class Shop(DjangoService):
         name = "east"
         alias = "east"
+        transaction_isolation = "READ COMMITTED"
 
         def prepare_take(self, db, amount: int) -> Refused | None:
             change("prepare", -amount)

@@ -39,6 +39,8 @@ def write(engine, name: str = "a") -> None:
 def test_flows_and_queries_need_only_the_engine_and_survive_lost_connections(rig, driver):
     class Teller(DatabaseService):
         name = "east"
+        transaction_isolation = "READ COMMITTED"
+        commits_last = False
         refusals = {ShopError: "NO_FUNDS"}
         engine = new_engine(rig.urls[0], driver)
 
@@ -65,7 +67,7 @@ def test_flows_and_queries_need_only_the_engine_and_survive_lost_connections(rig
 
 
 @every_driver
-def test_the_engines_settings_and_listeners_apply_to_every_step(url, steps_of, driver):
+def test_the_engines_settings_and_listeners_but_not_its_level_apply(url, steps_of, driver):
     def setting(statement):
         def listener(connection, *_):
             with closing(connection.cursor()) as cursor:
@@ -85,9 +87,9 @@ def test_the_engines_settings_and_listeners_apply_to_every_step(url, steps_of, d
     event.listen(engine, "connect", setting("SET app.region = 'north'"))
     event.listen(engine, "connect", setting("SET search_path = shop"))
     event.listen(engine, "checkout", setting("SET app.clerk = 'ann'"))
-    steps = steps_of(service_on(engine))
+    steps = steps_of(service_on(engine, transaction_isolation="SERIALIZABLE"))
     for end in (steps.commit, steps.abort, steps.commit):
-        assert steps.run(look) == steps.run(look) == ["north", "shop", "ann", "repeatable read", 7]
+        assert steps.run(look) == steps.run(look) == ["north", "shop", "ann", "serializable", 7]
         end()
 
 

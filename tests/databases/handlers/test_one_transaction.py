@@ -29,6 +29,8 @@ CHILD = "INSERT INTO notes VALUES ('child', 'parent')"
 class Site(DjangoService):
     name = "east"
     alias = "east"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
     found = None
 
     def transact_work(self, db: psycopg.Connection, request: int) -> Refused | None:

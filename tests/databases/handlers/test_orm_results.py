@@ -46,6 +46,8 @@ MAPPERS.map_imperatively(Account, ACCOUNTS, properties={"entries": relationship(
 
 class MappedBank(DatabaseService):
     name = "east"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def __init__(self, url) -> None:
         self.statements = []

@@ -28,6 +28,9 @@ pytestmark = pytest.mark.each_dialect
 
 
 class DjangoBank(DjangoService):
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
+
     def __init__(self, name: str) -> None:
         self.name = self.alias = name
         self.also = lambda amount: None
@@ -263,6 +266,8 @@ def test_a_message_may_be_a_translated_or_safe_text(shop, make_text):
 
 class AlchemyBank(DatabaseService):
     name = "east"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_add(self, db: Session, request: tuple[int, int]) -> int | Refused:
         db.execute(text("DELETE FROM accounts"))
@@ -309,7 +314,9 @@ def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop
 
     shop.east.also = note_now_and_on_commit
     assert [shop.run(transfer, 1).code for _ in range(2)] == ["", ""]
-    assert seen == [("shop", "far south", "9MB", "serializable")] * 4
+    # A step has the service's level, and a callback has that of the alias.
+    levels = ("read committed", "serializable") * 2
+    assert seen == [("shop", "far south", "9MB", level) for level in levels]
     assert shop.client.query(shop.east.query_balance, 0).answer() == 98
     assert sql(shop.urls[0], "SELECT count(*) FROM public.raytx_receipts") == 2
     (warning,) = setting_warnings(shop.app)

@@ -30,6 +30,7 @@ ROUTINES = {
 class Journal(DatabaseService):
     name = "east"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
     mysql_row_counts = "found"
     init_command = ""
 

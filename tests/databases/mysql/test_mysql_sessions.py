@@ -35,6 +35,7 @@ IGNORE = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END"
 class Notebook(DatabaseService):
     name = "east"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
     mysql_row_counts = "found"
     refusals = {ZeroDivisionError: "ZERO"}
 

@@ -203,10 +203,10 @@ def test_other_servers_are_refused(version, words):
         check_version(version)
 
 
-def test_a_service_must_name_its_level_unless_it_is_the_servers(url):
-    assert "runs at REPEATABLE READ without raytx" in refusal_of(url, transaction_isolation=None)
+def test_a_service_must_name_its_level_whatever_that_of_the_server(url):
+    assert "set transaction_isolation" in refusal_of(url, transaction_isolation=None)
     with changed(url, "transaction_isolation", "'READ-COMMITTED'"):
-        type("Shop", (MysqlBank,), {"transaction_isolation": None})("east", url).check_database()
+        assert "set transaction_isolation" in refusal_of(url, transaction_isolation=None)
 
 
 def test_a_table_without_rollbacks_is_refused(url):

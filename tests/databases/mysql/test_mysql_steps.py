@@ -31,6 +31,7 @@ MYSQL = OnMysql()
 class PlainMysql(DatabaseService):
     name = "east"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_work(self, db: pymysql.Connection, request: int) -> Refused | None:
         self.found = self.work(db)

@@ -27,6 +27,7 @@ class Order(BaseModel):
 
 class Till(DatabaseService):
     name = "till"
+    commits_last = False
 
     def transact_add(self, db, order: Order) -> int:
         return db.execute("UPDATE accounts SET balance = balance + %s", [order.amount]).rowcount
