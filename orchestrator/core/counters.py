@@ -99,14 +99,12 @@ class Counts:
             of a commit is empty.
         ended: ms from decision to end, by (saga, code).
         recent: each saga's latest decisions.
-        returned_not_yet: the same for `NotYet`.
     """
 
     def __init__(self) -> None:
         self.decided: dict[tuple[str, str], Histogram] = {}
         self.ended: dict[tuple[str, str], Histogram] = {}
         self.recent = defaultdict[str, deque[RecentDecision]](lambda: deque(maxlen=RECENT_MAX))
-        self.returned_not_yet: dict[str, str] = {}
         self._codes: dict[str, set[str]] = {}
 
     def decide(self, saga: str, code: str, took_ms: int) -> None:

@@ -213,8 +213,6 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     stopped_by: dict[str, str] = {}
     # The flows that wait for each service with `commits_last`.
     awaited_deciders: dict[str, list[str]] = {}
-    # See `Counts`.
-    returned_not_yet: dict[str, str] = {}
     schedules: list[RunningSchedule] = []
 
     # From the log.

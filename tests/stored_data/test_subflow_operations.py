@@ -14,7 +14,6 @@ from raytx import (
     Call,
     DefiniteError,
     Flow,
-    NotYet,
     Operator,
     Service,
     Subflow,
@@ -81,12 +80,7 @@ async def visit(tx: Tx, stay: Stay) -> None:
     await tx.sleep(timedelta(hours=1))
 
 
-@Flow.define(services=[])
-async def hesitate(tx: Tx, stay: Stay):
-    return NotYet("later")
-
-
-app = App(flows=[visit, reserve_suite, release_suite, hesitate])
+app = App(flows=[visit, reserve_suite, release_suite])
 
 
 @pytest.fixture
@@ -178,8 +172,3 @@ def test_reconcile_names_the_keys_of_an_undo_that_a_restore_has_lost(tmp_path):
         assert f"in reserve/undo.1: {key[:33]}*" in raytx(backup, "reconcile")
     found = [child for child, prefix in work["subflow_keys"].items() if key.startswith(prefix)]
     assert found == ["reserve/undo.1", "any other try"]
-
-
-def test_status_warns_of_a_flow_that_returns_not_yet(client):
-    assert client.submit(hesitate, Stay()).outcome(WAIT_S).committed
-    assert "flow hesitate returned NotYet" in raytx(client.deployment.data_dir, "status", "--json")

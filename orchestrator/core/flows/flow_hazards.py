@@ -11,11 +11,10 @@ from typing import cast
 
 from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, is_refusal
 from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.core.commit.delivery import Delivery
-from raytx.orchestrator.core.counters import Counts
-from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_NOT_YET, WAIT_INSTEAD, Fail
+from raytx.orchestrator.core.flows.moves import RAISE_ABORT, WAIT_INSTEAD, Fail
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.no_result import NoResult, NotYet
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import MESSAGE_CHARS_MAX, clipped
 
@@ -29,8 +28,6 @@ class FlowHazards:
     """`_rules` has the rules of each flow, by name."""
 
     _rules: Mapping[str, HazardRules]
-    _delivery: Delivery
-    _counts: Counts
 
     def is_uncatchable(self, txn: Transaction, code: str) -> bool:
         return code == _MISTAKE and self._rules_of(txn).refuses(Hazard.CAUGHT_MISTAKE)
@@ -38,28 +35,22 @@ class FlowHazards:
     def explain(self, txn: Transaction, message: str) -> str:
         return refusal_of_mistake(cast("Flow", txn.saga), self._rules_of(txn), message)
 
-    def on_returned_refusal(self, txn: Transaction) -> Fail | None:
+    def on_return(self, txn: Transaction, value: object) -> Fail | None:
         """Return the fault with which the flow ends, or else let it commit."""
-        return fault_of_refusal(cast("Flow", txn.saga), self._rules_of(txn))
-
-    def note_returned_not_yet(self, txn: Transaction) -> None:
-        """Warn once. The flow still commits."""
-        name = txn.begun.saga
-        latest = self._counts.returned_not_yet
-        if name not in latest:
-            text = f"flow {name} {RETURNED_NOT_YET}; {WAIT_INSTEAD}"
-            self._delivery.log(txn, "returned_not_yet", "WARNING", message=text)
-        latest[name] = txn.id
+        if not isinstance(value, NoResult):
+            return None
+        return fault_of_refusal(cast("Flow", txn.saga), self._rules_of(txn), value)
 
     def _rules_of(self, txn: Transaction) -> HazardRules:
         return self._rules.get(txn.begun.saga, DEFAULT_RULES)
 
 
-def fault_of_refusal(flow: Flow, rules: HazardRules) -> Fail | None:
+def fault_of_refusal(flow: Flow, rules: HazardRules, returned: NoResult) -> Fail | None:
     """It is no `Abort`, because that would discard the work of a flow that has waited."""
     if not rules.refuses(Hazard.RETURNED_REFUSAL):
         return None
-    text = f"the flow returned Refused{location_of(flow.run)}: {RAISE_ABORT}"
+    remedy = WAIT_INSTEAD if isinstance(returned, NotYet) else RAISE_ABORT
+    text = f"the flow returned {type(returned).__name__}{location_of(flow.run)}: {remedy}"
     return Fail(ErrorCode.FLOW_FAILED, rules.refusal(Hazard.RETURNED_REFUSAL, text), is_fault=True)
 
 

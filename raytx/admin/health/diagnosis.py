@@ -31,7 +31,6 @@ RULES = (
     order_rules.crowded,
     order_rules.schedules,
     order_rules.undone,
-    order_rules.returned_non_results,
     service_rules.hazards,
     service_rules.in_doubt,
     service_rules.lock_waits,

@@ -1,7 +1,7 @@
 """The health rules for orders that are refused, late, parked or aborted."""
 
 import shlex
-from collections import ChainMap, Counter, defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 
 from raytx.admin.health.abort_jumps import AbortJump
@@ -28,7 +28,6 @@ from raytx.admin.number_text import plural
 from raytx.admin.transactions.waits import awaited_deciders, describe_decider
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.reloads.releases import may_return_to
-from raytx.orchestrator.core.flows.moves import RETURNED_NOT_YET, WAIT_INSTEAD
 from raytx.orchestrator.errors import ErrorCode, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
@@ -122,12 +121,6 @@ def _way_back(observed: Observed, good: DeployedRelease | None = None) -> str:
     if observed.previous_release:
         return f"`raytx reload --previous` returns to release {observed.previous_release}"
     return "put the previous code back and deploy it"
-
-
-def returned_non_results(observed: Observed) -> Iterator[Advice]:
-    not_yet = ChainMap(*(actor.returned_not_yet for actor in observed.actors))
-    for flow, transaction in sorted(not_yet.items()):
-        yield warning(f"flow {flow} {RETURNED_NOT_YET}, as in {transaction}", WAIT_INSTEAD)
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:

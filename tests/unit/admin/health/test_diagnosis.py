@@ -274,7 +274,6 @@ def test_without_problems_there_is_no_advice() -> None:
             "raytx list --parked",
         ),
         ({"actors": [actor(database=DATABASE)]}, "bad", "prepared for 10 s in shop", "settle"),
-        ({"actors": [actor(returned_not_yet={"pay": "t1"})]}, "warn", "flow pay", "NotYet"),
         ({"actors": [actor(warnings=["pay hides"])]}, "warn", "hides", "hazards.md"),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
         (
