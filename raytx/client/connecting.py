@@ -27,7 +27,6 @@ from raytx.deploy.connection.attachment import (
 )
 from raytx.deploy.connection.awaited import AwaitedDeployment
 from raytx.deploy.connection.gateway_client import REJOIN_S
-from raytx.deploy.databases.setting_warnings import CHECK_SETTINGS
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
 from raytx.deploy.record import poll, still_starting
@@ -138,7 +137,7 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     is_unheard = deployment.owned and not deployment.record.in_process
     if is_unheard:
         for warning in deployment.warnings:
-            if warning.startswith((COPIED, LEFT_OUT, CHECK_SETTINGS)):
+            if warning.startswith((COPIED, LEFT_OUT)):
                 tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():

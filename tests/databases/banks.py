@@ -55,6 +55,8 @@ class Bank(DatabaseService):
 
 
 class MysqlBank(Bank):
+    mysql_row_counts = "found"
+
     def transact_add(self, db: pymysql.Connection, request: tuple[int, int]) -> int | Refused:
         self.calls += 1
         cursor = db.cursor()

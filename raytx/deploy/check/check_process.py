@@ -43,9 +43,9 @@ from raytx.deploy.check.required_fields import (
     required_field_warnings,
 )
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
+from raytx.deploy.databases.ignored_settings import refuse_ignored_settings
 from raytx.deploy.databases.open_votes import noted_votes
 from raytx.deploy.databases.own_databases import check_database
-from raytx.deploy.databases.setting_warnings import setting_warnings
 from raytx.deploy.input_rules import input_rules_of
 from raytx.deploy.launch import worker_counts
 from raytx.deploy.processes.child_process import Child, Reporter, read_result, start_importer
@@ -461,11 +461,7 @@ class _Worker:
             case _Job.RETRY_MIGRATIONS:
                 return self._trials.obstacles()
             case _Job.WARNINGS:
-                return [
-                    *one_way_warnings(place, app),
-                    *left_out_warnings(place, app),
-                    *setting_warnings(app),
-                ]
+                return [*one_way_warnings(place, app), *left_out_warnings(place, app)]
             case _Job.CALLER_SCHEMAS:
                 return caller_schemas(app)
             case _Job.OUTLINE | _Job.OUTLINE_AND_SETTINGS:
@@ -484,6 +480,7 @@ class _Worker:
                 service.check_settings()
             for name in app.databases:
                 check_database(app, name)
+            refuse_ignored_settings(app)
         shapes = {name: shape_of(saga) for name, saga in newest(app.flows).items()}
         workers = worker_counts(app)
         rules = input_rules_of(app, self._app_path)

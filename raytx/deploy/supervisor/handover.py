@@ -18,7 +18,6 @@ from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.deploy.connection.app_outline import AppOutline
 from raytx.deploy.databases.connection_need import FEW_CONNECTIONS
 from raytx.deploy.databases.open_votes import await_callbacks
-from raytx.deploy.databases.setting_warnings import CHECK_SETTINGS
 from raytx.deploy.launch import app_path_of
 from raytx.deploy.record import actor_names, log_serving
 from raytx.deploy.reloads.handover import SHARD_S_MAX, Handover, deploy_or_return
@@ -136,7 +135,7 @@ class _HandoverOnRay(Handover[Checker]):
             warning
             for warning in old.warnings
             if (before is None or warning not in before.warnings)
-            and not warning.startswith((LEFT_OUT, CHECK_SETTINGS, FEW_CONNECTIONS))
+            and not warning.startswith((LEFT_OUT, FEW_CONNECTIONS))
         ]
         return replace(
             old,

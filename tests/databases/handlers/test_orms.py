@@ -20,9 +20,9 @@ from databases.deciders import instead_of_first_commit, lose_answer, lose_commit
 from databases.dialects import OnMysql, OnPostgres
 from databases.django_banks import account_model, accounts, use_in_django
 from polling import WAIT_S, until
-from raytx import Abort, DatabaseService, DefiniteError, DjangoService, Refused, StepError
+from raytx import Abort, App, DatabaseService, DefiniteError, DjangoService, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
-from raytx.deploy.databases.setting_warnings import setting_warnings
+from raytx.deploy.databases.ignored_settings import refuse_ignored_settings
 
 pytestmark = pytest.mark.each_dialect
 
@@ -313,22 +313,28 @@ def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop
         transaction.on_commit(note, "east")
 
     shop.east.also = note_now_and_on_commit
+    shop.app_options = {"allow": ["east.ignored_setting"]}
     assert [shop.run(transfer, 1).code for _ in range(2)] == ["", ""]
     # A step has the service's level, and a callback has that of the alias.
     levels = ("read committed", "serializable") * 2
     assert seen == [("shop", "far south", "9MB", level) for level in levels]
     assert shop.client.query(shop.east.query_balance, 0).answer() == 98
     assert sql(shop.urls[0], "SELECT count(*) FROM public.raytx_receipts") == 2
-    (warning,) = setting_warnings(shop.app)
-    assert "replaces the alias's `statement_timeout`" in warning
+    with pytest.raises(DefiniteError, match="replaces the alias's `statement_timeout`"):
+        refuse_ignored_settings(App([shop.east], []))
+    shop.east.statement_timeout_ms = 5_000
+    refuse_ignored_settings(App([shop.east], []))
 
 
 @pytest.mark.postgres_only
-def test_a_setting_of_the_alias_that_the_urls_user_may_not_make_is_only_named(shop):
+def test_a_setting_of_the_alias_that_the_urls_user_may_not_make_must_be_allowed(shop):
     sql(shop.urls[0], "CREATE ROLE teller LOGIN; GRANT ALL ON SCHEMA public TO teller")
     sql(shop.urls[0], "GRANT ALL ON accounts TO teller")
     connections.settings["east"]["OPTIONS"]["options"] = "-c lc_messages=C -c role=postgres"
     shop.east.url = shop.urls[0].replace("//postgres@", "//teller@")
+    shop.app_options = {"allow": ["east.ignored_setting"]}
     assert shop.run(transfer, 1).message == ""
-    (warning,) = setting_warnings(shop.app)
-    assert all(f"cannot set the alias's `{name}`" in warning for name in ("lc_messages", "role"))
+    with pytest.raises(
+        DefiniteError, match=r"alias's `lc_messages`.*cannot set the alias's `role`"
+    ):
+        refuse_ignored_settings(App([shop.east], []))

@@ -376,9 +376,8 @@ def test_a_first_call_is_made_however_late_it_is(shop):
     assert sorted(wallet.effects) == ["commit", "perform", "prepare"]
 
 
-@pytest.mark.parametrize("value", [None, "a day", 0])
-def test_without_a_time_old_calls_are_repeated_with_one_warning(shop, monkeypatch, caplog, value):
-    monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", value)
+def test_without_a_time_old_calls_are_repeated_with_one_warning(shop, monkeypatch, caplog):
+    monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", None)
     for key in "o1", "o2":
         shop.fail(Sale(failing="perform"), key)
     until(lambda: wallet.effects.count("perform"), 2)
@@ -386,7 +385,6 @@ def test_without_a_time_old_calls_are_repeated_with_one_warning(shop, monkeypatc
     shop.wait_until_ended()
     assert wallet.effects.count("perform") == 4
     assert caplog.text.count("old_key_repeated") == 1
-    assert ("keys_kept_ignored" in caplog.text) is (value is not None)
 
 
 def test_the_status_says_that_the_provider_replays_an_error(shop):

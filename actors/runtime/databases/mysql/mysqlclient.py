@@ -3,11 +3,9 @@
 A step cannot use mysqlclient itself, whose C code lets raytx neither pipeline nor watch statements.
 """
 
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, partial, wraps
-from importlib.machinery import PathFinder
 from typing import Any, Final
 
 import pymysql
@@ -37,11 +35,6 @@ def imitate_mysqlclient(db: Any, driver: Any, *, has_binary_prefix: bool) -> Non
     db.decoders = {kind: read for kind, read in db.decoders.items() if kind not in _TEXTS}
     db.escape = partial(_literal, db, has_binary_prefix=has_binary_prefix)
     db.cursor = cursor
-
-
-def is_hidden() -> bool:
-    """Whether mysqlclient is installed, but PyMySQL has taken its name."""
-    return sys.modules.get("MySQLdb") is pymysql and PathFinder.find_spec("MySQLdb") is not None
 
 
 def cursor_class_for(kind: type) -> Any:

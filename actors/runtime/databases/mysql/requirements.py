@@ -16,9 +16,8 @@ from raytx.actors.runtime.databases.mysql.connection import (
 from raytx.actors.runtime.databases.mysql.errors import MysqlError, UnfitServer, UnknownTable
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.lock_holders import VOTES, WAITS
-from raytx.actors.runtime.databases.mysql.mysqlclient import is_hidden
 from raytx.actors.runtime.databases.mysql.options import IGNORED
-from raytx.actors.runtime.databases.mysql.row_counts import row_count_problems, row_count_warnings
+from raytx.actors.runtime.databases.mysql.row_counts import row_count_problems, unset_row_counts
 from raytx.actors.runtime.databases.port import DatabaseServer
 from raytx.orchestrator.errors import config_error
 
@@ -61,14 +60,9 @@ def check_database(service: Any, *, needs_votes: bool) -> None:  # noqa: ARG001 
         raise config_error(f"{where}: {'; '.join(dict.fromkeys(problems))}")
 
 
-def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
-    yield from row_count_warnings(service)
+def ignored_settings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
+    yield from unset_row_counts(service)
     yield from options.get(IGNORED, ())
-    if service.uses_django and is_hidden():
-        yield (
-            "install_as_MySQLdb() hides mysqlclient, so steps get PyMySQL's conversions and "
-            "exceptions: remove that call if your web app uses mysqlclient"
-        )
     # A server that is down must not delay the deploy a second time.
     impatient = {**options, "connect_timeout": 2}
     with suppress(MysqlError), closing(MysqlLink(impatient, read_s_max=5)) as link:

@@ -27,7 +27,7 @@ def row_count_problems(service: Any) -> Iterator[str]:
         )
 
 
-def row_count_warnings(service: Any) -> Iterator[str]:
+def unset_row_counts(service: Any) -> Iterator[str]:
     if _choice_of(service) is None and (names := _handlers(service, with_orm=False)):
         yield (
             f"in {', '.join(names)}, a write also counts the rows that it leaves unchanged, so "

@@ -33,7 +33,7 @@ def with_alias(of_url: Mapping[str, Any], _of_alias: Mapping[str, Any]) -> Mappi
     return of_url
 
 
-def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
+def ignored_settings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
     if service.uses_django:
         from raytx.actors.runtime.databases.adapters.django_adapter import options_of_alias
 

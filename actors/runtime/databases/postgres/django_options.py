@@ -16,6 +16,7 @@ from raytx.orchestrator.storage.postgres.connection import connect
 from raytx.orchestrator.storage.postgres.watched import watched_link
 
 _REPLACED: Final = {"lock_timeout": "lock_timeout_ms", "statement_timeout": "statement_timeout_ms"}
+_UNITS_MS: Final = {"ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 # These have no effect, or cannot be set, once a transaction has begun.
 _AT_LOGIN: Final = re.compile(
     r"default_transaction_(?!isolation)\w+|transaction_(?!timeout)\w+|\w+_preload_libraries"
@@ -57,7 +58,7 @@ def ignored_options(
     for name, value in settings_in(of_alias.get("options")).items():
         if name in _REPLACED:
             limit = getattr(service, _REPLACED[name])
-            if value != str(limit):
+            if _milliseconds(value) != limit:
                 yield f"its `{_REPLACED[name]}` of {limit} replaces the alias's `{name}`"
         elif _AT_LOGIN.fullmatch(name) and name not in settings_in(own.get("options")):
             yield f"the alias's `{name}` does not apply to the URL: add it to the URL's `options`"
@@ -68,6 +69,11 @@ def ignored_options(
         with suppress(psycopg.Error), _connect(own) as db:
             for name in leave_out_denied(of_alias["options"], db):
                 yield f"the URL's user cannot set the alias's `{name}`: grant that, or remove it"
+
+
+def _milliseconds(duration: str) -> int | None:
+    found = re.fullmatch(r"(\d+) *(ms|s|min|h|d)?", duration)
+    return int(found[1]) * _UNITS_MS[found[2] or "ms"] if found else None
 
 
 def _connect(options: Mapping[str, Any]) -> psycopg.Connection[Any]:
