@@ -1,7 +1,6 @@
 """Test benches, which drive one service in memory without Ray, a database or the orchestrator."""
 
-import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from math import inf
@@ -14,7 +13,7 @@ from raytx.actors.runtime.handler_state.holds import Holds
 from raytx.actors.runtime.handler_state.quantities import AmountError
 from raytx.actors.runtime.handler_state.state import BatchState, OperationState, QueryState, State
 from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outside, run_handler
-from raytx.actors.runtime.handlers.lost_changes import reporting_lost_changes
+from raytx.actors.runtime.handlers.lost_changes import refusing_lost_changes
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.locking.runner import lock_row
 from raytx.actors.runtime.migrations.state_migrations import migrated_copy
@@ -23,6 +22,7 @@ from raytx.actors.runtime.steps.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.steps.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
+from raytx.hazards.rules import HazardRules
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.app_code.user_code import fresh_context
@@ -33,7 +33,6 @@ from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
-from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
@@ -60,13 +59,14 @@ class ServiceBench:
 
     Args:
         service: the service to test.
+        allow: the names of the hazards to accept, as in `App`.
 
     Attributes:
         state: the service's state; tests may read and write it.
         rows: the ledger rows by (transaction, operation).
     """
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: Service, *, allow: Collection[str] = ()) -> None:
         self._check(service)
         self.service = service
         self.state = PlainState()
@@ -74,8 +74,8 @@ class ServiceBench:
         self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
         self._locks = LockTable(self.state.layer().value)
         self._holds: dict[str, LockRow] = {}
-        self._operations: Mapping[str, Operation] = reporting_lost_changes(
-            service, service.bound, partial(tell_program, logging.WARNING)
+        self._operations: Mapping[str, Operation] = refusing_lost_changes(
+            service, service.bound, HazardRules.of(allow, service.name)
         )
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:

@@ -1,65 +1,98 @@
-"""Points out a handler that changes its copy of a value, as in `state[key]["balance"] -= 30`.
+"""Refuses a handler that changes its copy of a value, as in `state[key]["balance"] -= 30`.
 
-Such a change is not stored. It is reported rather than written back or refused, because a handler
-may use a copy as scratch space. Only the first calls of each handler pay for this check.
+Such a change is not stored. Every call is checked, because the mistake may be in a rare branch.
 """
 
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from functools import wraps
-from itertools import count, islice
+from dataclasses import dataclass, replace
+from functools import partial, wraps
 from traceback import FrameSummary, StackSummary
+from types import CodeType
 from typing import Any, Final
 
 from raytx.actors.runtime.handler_state.quantities import Hold
-from raytx.actors.runtime.handler_state.state import Pairs, State, encode_value
-from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
+from raytx.actors.runtime.handler_state.state import Pairs, State, decode_value, encode_value
+from raytx.actors.runtime.handlers.invocation import RefusedRequest
+from raytx.actors.runtime.handlers.operation import Operation
+from raytx.hazards.rules import Hazard, HazardRules
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.definitions.no_result import NoResult
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.comparison import fields_of, is_record
-from raytx.orchestrator.values.plain import parts_of
+from raytx.orchestrator.values.plain import SCALARS, parts_of
 from raytx.orchestrator.values.value_types import packed_natively
+from raytx.orchestrator.wire.query_steps import is_query
 
-# How many calls of a handler are watched, and how many copies and parts of values in each call.
-CALLS_MAX = 1_000
-COPIES_MAX = 100
-PARTS_MAX = 1_000
 _CONTAINERS: Final = (dict, list, set, tuple, bytearray)
 _OWN_MODULES: Final = (__name__, State.__module__, Mapping.__module__)
+_LOST: Final = (
+    "a handler changes its copy of a value, but does not store the change{}: assign the changed "
+    "value back with `state[key] = value`, or copy the value first if you use it only as scratch "
+    "space"
+)
+
+# Gets the kind of error that would fail the handler, the changed copy, and the handler's result.
+_OnLoss = Callable[[type[Exception], "_Copy", Any], None]
+
+
+def refusing_lost_changes(
+    service: Any, operations: Mapping[str, Operation], rules: HazardRules
+) -> dict[str, Operation]:
+    """Make a handler fail if it loses a change. A copy that it returns may be meant as a draft."""
+
+    def refuse(error: type[Exception], copy: _Copy, result: Any) -> None:
+        if not _contains(result, copy.value):
+            message = rules.refusal(Hazard.UNSTORED_CHANGE, copy.describe())
+            raise error(ErrorCode.SERVICE_DEFINITION, message)
+
+    if not rules.refuses(Hazard.UNSTORED_CHANGE):
+        return dict(operations)
+    return _watched_operations(service, operations, refuse)
 
 
 def reporting_lost_changes(
     service: Any, operations: Mapping[str, Operation], report: Callable[[str], None]
 ) -> dict[str, Operation]:
-    """Wrap the handlers that take the state. Each line that loses a change is reported once."""
-    if service.raytx_kind.uses_sql:
-        return dict(operations)
-    return with_wrapped_handlers(operations, lambda handler: _watching(handler, report))
+    """Describe each change that is not stored to a test, even if the handler has returned it."""
+    return _watched_operations(
+        service, operations, lambda _error, copy, _result: report(copy.describe())
+    )
 
 
-def _watching(handler: Callable[..., Any], report: Callable[[str], None]) -> Callable[..., Any]:
-    calls = count()
-    reported = set[str]()
+def _watched_operations(
+    service: Any, operations: Mapping[str, Operation], on_loss: _OnLoss
+) -> dict[str, Operation]:
+    def watched(own: Operation) -> Operation:
+        # A query cannot store anything, so it has nothing to lose.
+        if service.raytx_kind.uses_sql or own.is_async or is_query(own.name):
+            return own
+        # A decided step, or one that has called its provider, can only wait for corrected code.
+        later = partial(on_loss, DefiniteError)
+        can_vote = own.prepares and not own.calls_outside
+        return replace(
+            own,
+            run=_watching(own.run, partial(on_loss, RefusedRequest) if can_vote else later),
+            commit=own.commit and _watching(own.commit, later),
+            rollback=own.rollback and _watching(own.rollback, later),
+        )
 
+    return {name: watched(own) for name, own in operations.items()}
+
+
+def _watching(
+    handler: Callable[..., Any], on_loss: Callable[["_Copy", Any], None]
+) -> Callable[..., Any]:
     @wraps(handler)
     def call(state: State, *arguments: Any) -> Any:
-        if next(calls) >= CALLS_MAX:
-            return handler(state, *arguments)
         watched = _WatchedState(state)
         result = handler(watched, *arguments)
-        if isinstance(result, NoResult):
-            return result
-        for line in watched.lost_changes(result):
-            if line not in reported:
-                reported.add(line)
-                report(
-                    f"a handler changes its copy of a value, but does not store the change{line}: "
-                    "assign the changed value back with `state[key] = value`, or copy the value "
-                    "first if you use it only as scratch space"
-                )
+        if watched.copies and not isinstance(result, NoResult):
+            for copy in watched.copies.values():
+                if copy.has_changed():
+                    on_loss(copy, result)
         return result
 
     return call
@@ -72,21 +105,30 @@ class _Copy:
     key: str
     value: Any
     content: bytes
-    line: FrameSummary
+    code: CodeType
+    line: int
+
+    def has_changed(self) -> bool:
+        content = _content(self.value)
+        if content == self.content:
+            return False
+        # Equal sets and dictionaries may differ in their order.
+        return not (content and self.content) or decode_value(content) != decode_value(self.content)
+
+    def describe(self) -> str:
+        frame = FrameSummary(self.code.co_filename, self.line, self.code.co_name)
+        return _LOST.format(app_line(StackSummary([frame])))
 
 
 class _WatchedState(State):
-    __slots__ = ("_copies", "_state")
+    """`copies` has the values that can change, by their `id`."""
+
+    __slots__ = ("_ids_by_key", "_state", "copies")
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._copies: list[_Copy] = []
-
-    def lost_changes(self, result: Any) -> Iterator[str]:
-        """Yield the line of each copy that was changed, but neither stored nor returned."""
-        for copy in self._copies:
-            if _content(copy.value) != copy.content and not _contains(result, copy.value):
-                yield app_line(StackSummary([copy.line]))
+        self.copies: dict[int, _Copy] = {}
+        self._ids_by_key: dict[str, list[int]] = {}
 
     def __getitem__(self, key: str) -> Any:
         return self._watch(key, self._state[key])
@@ -96,19 +138,17 @@ class _WatchedState(State):
 
     def __setitem__(self, key: str, value: Any) -> None:
         self._state[key] = value
-        # A new value for a key may have been computed from any copy of the old one.
-        is_new = all(copy.value is not value for copy in self._copies)
-        parts = _parts(value) if self._copies else []
-        self._copies = [
-            copy
-            for copy in self._copies
-            if not (is_new and copy.key == key) and all(copy.value is not part for part in parts)
-        ]
+        if self.copies and self.copies.pop(id(value), None) is None:
+            # A new value for a key may have been computed from any copy of the old one.
+            self._forget(key)
+        if self.copies:
+            for part in _parts(value):
+                self.copies.pop(id(part), None)
         self._watch(key, value)
 
     def __delitem__(self, key: str) -> None:
         del self._state[key]
-        self._copies = [copy for copy in self._copies if copy.key != key]
+        self._forget(key)
 
     def __contains__(self, key: object) -> bool:
         return key in self._state
@@ -118,7 +158,7 @@ class _WatchedState(State):
 
     def clear(self) -> None:
         self._state.clear()
-        self._copies = []
+        self.copies.clear()
 
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         self._state.take(key, amount, floor=floor)
@@ -136,14 +176,20 @@ class _WatchedState(State):
         pairs = self._state.scan(prefix, after, limit, reverse=reverse)
         return ((key, self._watch(key, value)) for key, value in pairs)
 
+    def _forget(self, key: str) -> None:
+        for identity in self._ids_by_key.pop(key, ()):
+            if (copy := self.copies.get(identity)) and copy.key == key:
+                del self.copies[identity]
+
     def _watch(self, key: str, value: Any) -> Any:
-        if len(self._copies) < COPIES_MAX and _can_change(value):
+        if type(value) not in SCALARS and _can_change(value) and id(value) not in self.copies:
             frame = sys._getframe()  # noqa: SLF001 - `inspect.stack` would read the source files
             while frame.f_back and frame.f_globals.get("__name__") in _OWN_MODULES:
                 frame = frame.f_back
-            code = frame.f_code
-            line = FrameSummary(code.co_filename, frame.f_lineno, code.co_name, lookup_line=False)
-            self._copies.append(_Copy(key, value, _content(value), line))
+            self.copies[id(value)] = _Copy(
+                key, value, _content(value), frame.f_code, frame.f_lineno
+            )
+            self._ids_by_key.setdefault(key, []).append(id(value))
         return value
 
 
@@ -152,7 +198,7 @@ def _can_change(value: Any) -> bool:
 
 
 def _parts(value: Any) -> list[Any]:
-    return [part for _, part in islice(parts_of(value), PARTS_MAX) if _can_change(part)]
+    return [part for _, part in parts_of(value) if _can_change(part)]
 
 
 def _content(value: Any) -> bytes:

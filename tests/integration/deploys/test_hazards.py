@@ -1,12 +1,10 @@
 """The hazards in whole deployments: flows, clients, sleepers and `raytx status`."""
 
-import json
 from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 from pydantic import BaseModel
-from typer.testing import CliRunner
 
 from hazard_modes import HazardMode, check_no_warning, check_refusal
 from polling import until
@@ -16,6 +14,7 @@ from raytx import (
     DefiniteError,
     Event,
     Flow,
+    NotYet,
     Operator,
     Refused,
     SerializableService,
@@ -25,7 +24,6 @@ from raytx import (
     TransactionQuery,
     connect,
 )
-from raytx.cli.main import cli
 from raytx.testing import Rule, check_app, given
 
 HERE = "test_hazards.py, line"
@@ -78,7 +76,8 @@ async def errand(tx, given):
         elif given.way == "attempt":
             async with tx.attempt():
                 await tx.step("counter.fail", 1)
-    return Refused("NO") if given.way == "refusal" else None
+    values = {"refusal": Refused("NO"), "not yet": NotYet(), "nested": [(1, Refused("NO"))]}
+    return values.get(given.way)
 
 
 def app_of(*more, way="plain", **options):
@@ -97,9 +96,12 @@ plain_app = app_of()
 
 
 @modes
-@pytest.mark.parametrize("way", ["refusal", "counter.fail", "gateway.fail", "gather", "attempt"])
+@pytest.mark.parametrize(
+    "way", ["refusal", "not yet", "counter.fail", "gateway.fail", "gather", "attempt"]
+)
 def test_a_flows_hazard_aborts_a_submitted_order_and_fails_the_contract_check(tmp_path, way, mode):
-    name = "errand.returned_refusal" if way == "refusal" else "errand.caught_mistake"
+    is_returned = way in ("refusal", "not yet")
+    name = "errand.returned_refusal" if is_returned else "errand.caught_mistake"
     app = app_of(way=way, **mode.options(name))
     is_refused = mode is HazardMode.REFUSED
     with connect(tmp_path, app=app, in_process=True) as client:
@@ -110,9 +112,17 @@ def test_a_flows_hazard_aborts_a_submitted_order_and_fails_the_contract_check(tm
     assert report.ok is not is_refused
     check_no_warning(name, report.notes)
     if is_refused:
-        assert outcome.code == ("E_FLOW_FAILED" if way == "refusal" else "E_SERVICE_DEFINITION")
+        assert outcome.code == ("E_FLOW_FAILED" if is_returned else "E_SERVICE_DEFINITION")
         check_refusal(name, outcome.message, HERE)
         check_refusal(name, report.findings[0].told)
+
+
+@modes
+def test_a_refusal_inside_a_flows_value_fails_only_the_contract_check(mode):
+    app = app_of(way="nested", **mode.options("errand.returned_refusal"))
+    given(app).submitted("errand", Errand(way="nested")).expect("COMMITTED")
+    report = check_app(app, services=["counter"], examples=1, cases=0)[-1]
+    assert ("the flow returned Refused" in str(report)) is (mode is HazardMode.REFUSED)
 
 
 @pytest.mark.parametrize("way", ["refusal", "counter.fail"])
@@ -172,10 +182,11 @@ def test_an_unread_refusal_is_raised_at_the_end_of_the_block(tmp_path, caplog, m
 
 
 @modes
-def test_an_unstored_change_fails_only_the_contract_check(mode):
+def test_an_unstored_change_fails_a_scenario_and_the_contract_check(mode):
     name = "counter.unstored_change"
     app = app_of(way="counter.forget", **mode.options(name))
-    given(app).submitted("errand", Errand(way="counter.forget")).expect("COMMITTED")
+    status = "ABORTED" if mode is HazardMode.REFUSED else "COMMITTED"
+    given(app).submitted("errand", Errand(way="counter.forget")).expect(status)
     report = check_app(app, services=["counter"], examples=1)[0]
     check_no_warning(name, report.notes)
     broken_rules = [Rule.STORES] if mode is HazardMode.REFUSED else []
@@ -183,10 +194,8 @@ def test_an_unstored_change_fails_only_the_contract_check(mode):
 
 
 @pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_status_names_an_unstored_change(tmp_path, in_process):
+def test_an_unstored_change_aborts_its_order(tmp_path, in_process):
     with connect(tmp_path, app=f"{__name__}:plain_app", in_process=in_process) as client:
-        assert client.submit("errand", Errand(way="counter.forget")).applied().answer().committed
-        status = CliRunner().invoke(cli, ["status", f"--data={tmp_path}", "--json"]).stdout
-    text = json.dumps(json.loads(status))
-    assert "[unstored_change]" in text
-    assert HERE in text
+        outcome = client.submit("errand", Errand(way="counter.forget")).applied().answer()
+        assert client.query("counter", "n").answer() == 0
+    check_refusal("counter.unstored_change", outcome.message, HERE)
