@@ -93,11 +93,7 @@ class LentSession:
         if not has_savepoint:
             is_timing_changed = self._mentions.sets_constraints
             if self.deferrables.has_triggers and self._steps:
-                settings = self._mentions.settings_of(self.link)
-                if self.triggers.fire_early(settings):
-                    is_timing_changed = True
-                else:
-                    self._mark(settings, ends_step=True)
+                self._mark(self._mentions.settings_of(self.link), ends_step=True)
             timing = declared_timing(self.link) if is_timing_changed else ""
             self._run_and_clean_session(
                 f"{self._reset()}; {self._app_settings}; {timing}; {FORBID_COMMIT}; "

@@ -113,12 +113,6 @@ class Steps(ExitStack):
     def abort(self) -> list[str]:
         return self._finish(rollbacks=(1,))
 
-    def rerun(self, conflict: jobs.Failure) -> None:
-        """Roll back after a conflict, so that the next steps are those of the same flow."""
-        assert conflict.cause is jobs.FailureCause.CONFLICT, conflict
-        assert self.abort() == []
-        self._reruns = True
-
     def take_notes(self) -> list[str]:
         found = self.other.execute("SELECT name FROM notes")
         # PyMySQL's cursor returns a count, and has the rows itself.

@@ -86,8 +86,7 @@ class Connection(LentSession):
     @property
     def postpones_triggers(self) -> bool:
         """Whether the deferred triggers of the requests so far may still be waiting."""
-        has_fired = self.triggers.fires_early or self._mentions.sets_constraints
-        return self.deferrables.has_triggers and not has_fired
+        return self.deferrables.has_triggers and not self._mentions.sets_constraints
 
     def follow(self, rules: HazardRules) -> None:
         """Take the rules of the app that has sent an envelope."""

@@ -60,7 +60,7 @@ class Dialect(Protocol):
     ) -> Mapping[str, Any]:
         """Return the connection options of a `DjangoService` that has a URL of its own."""
 
-    def setting_warnings(self, service: Any, options: Mapping[str, Any]) -> Iterable[str]:
+    def ignored_settings(self, service: Any, options: Mapping[str, Any]) -> Iterable[str]:
         """Describe the settings with which a step differs from the app's own connections."""
 
     def check_database(self, service: Any, *, needs_votes: bool) -> None:
@@ -254,14 +254,6 @@ class LaneSession(Protocol):
     def seal_advice(self) -> str:
         """Explain why the database may have refused the seal."""
         return ""
-
-    def why_fire_early(self) -> str:
-        """Return a warning if a failed flow should run again after a call of `fire_early`."""
-        return ""
-
-    def fire_early(self) -> None:
-        """Fire the open transaction's deferred triggers after each step, and not at the seal."""
-        return
 
 
 class Diagnosis(NamedTuple):

@@ -8,9 +8,6 @@ The table is created for a service's first flow, so the role needs `CREATE` unti
 unlogged, so a publication `FOR ALL TABLES` leaves it out. If the role can neither create nor use
 it, a flow that has written under different settings commits only if its triggers write nothing, and
 pass under all of those settings.
-
-A flow that would fail for lack of marks runs again, and then fires each step's triggers at the end
-of that step. Those triggers miss the rows of later steps, so the service warns.
 """
 
 # ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names
@@ -108,28 +105,10 @@ class TriggerSettings:
         self._marks: list[_Mark] = []
         # The positions of the steps that have fired triggers themselves.
         self.firing: set[int] = set()
-        # Whether some triggers could not get their own settings, so that `fires_early` may help.
-        self.are_mixed = False
-        self.fires_early = False
 
     @property
     def has_marks(self) -> bool:
         return bool(self._marks)
-
-    def fire_early(self, settings: Settings) -> bool:
-        """Fire the triggers of a step that ends, if `fires_early` says so and they all pass."""
-        if not self.fires_early or any(mark.ends_step for mark in self._marks):
-            return False
-        self._link.rows("SAVEPOINT raytx_early")
-        try:
-            with self.checked_early(settings):
-                self._link.rows(f"{_CHECK_ALL}; RELEASE raytx_early")
-        except (DatabaseError, UnsupportedCodeError):
-            # A later step may still satisfy the trigger.
-            self._link.rows("ROLLBACK TO raytx_early; RELEASE raytx_early")
-            return False
-        self._marks = []
-        return True
 
     def mark(self, position: int, settings: Settings, *, ends_step: bool) -> None:
         """Give these settings to the triggers of the writes since the previous mark."""
@@ -168,7 +147,6 @@ class TriggerSettings:
         others = sorted({name for view in views for name in difference(view, last)})
         query = _MAY_BE_PENDING.format(names=", ".join(map(literal, sorted(names))))
         rows = self._link.rows(query) if others else []
-        self.are_mixed |= bool(rows)
         return _OTHER_SETTINGS.format(rows[0][0], ", ".join(others)) if rows else ""
 
     def checks(self, settings: Settings, reset: str) -> str:
@@ -190,7 +168,6 @@ class TriggerSettings:
             if error.sqlstate != _READ_ONLY_TRANSACTION:
                 raise
             raise UnsupportedCodeError(f"a deferred trigger writes{self.advice()}") from None
-        self.are_mixed = False
         yield
         present = {name: settings.get(name) for name in (*names, "role")}
         self._link.rows(statement_for(present, is_local=True))
@@ -230,7 +207,6 @@ class TriggerSettings:
         trials = list(dict.fromkeys(statement_for(view, is_local=True) for view in used))
         if len(trials) == 1:
             return trials[0], names
-        self.are_mixed = True
         # Triggers that write nothing, and pass under all of the settings, pass under their own.
         tried = (f"{_TRY}; {trial}; {_CHECK_ALL}; {_TAKE_BACK}" for trial in trials)
         return "; ".join([*tried, trials[0]]), names

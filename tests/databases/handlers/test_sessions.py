@@ -149,19 +149,19 @@ def test_without_marks_triggers_wait_for_the_seal_if_they_can(url, unmarked):
     assert unmarked.shared.warnings == []
 
 
-def test_without_marks_a_flow_with_two_tenants_commits_as_in_release_0_4(unmarked):
+def test_without_marks_a_flow_whose_triggers_write_for_two_tenants_is_refused(unmarked):
     book(unmarked, "ax by by5")
-    unmarked.rerun(unmarked.seal())
-    book(unmarked, "ax cz by")
-    assert unmarked.commit() == ["x a", "y b", "z c"]
-    assert "the table raytx_marks" in unmarked.shared.warnings[0]
+    failure = unmarked.seal()
+    assert failure.cause is FailureCause.MISFIT
+    assert "need the table raytx_marks" in failure.message
+    assert unmarked.abort() == []
     # Other flows are not affected.
     book(unmarked, "ax ax4")
     assert unmarked.commit() == ["x a 4"]
 
 
 @pytest.mark.parametrize("last", ["COMMIT", "SET CONSTRAINTS ALL IMMEDIATE"])
-def test_without_marks_a_step_may_commit_or_fire_its_triggers(url, unmarked, last):
+def test_without_marks_no_trigger_commits_under_another_steps_tenant(url, unmarked, last):
     def book_for(tenant):
         def work(db):
             db.execute(f"SET my.tenant = {tenant}; INSERT INTO orders VALUES ('{tenant}')")
@@ -174,14 +174,13 @@ def test_without_marks_a_step_may_commit_or_fire_its_triggers(url, unmarked, las
     body = f"LANGUAGE plpgsql AS $$ BEGIN {guard}; RETURN NULL; END $$"
     sql(url, f"CREATE OR REPLACE FUNCTION total() RETURNS trigger {body}")
     _, second = map(book_for, "ab")
-    unmarked.rerun(unmarked.seal() if last == "COMMIT" else second)
-    assert [book_for(tenant).code for tenant in "ab"] == ["", ""]
-    assert unmarked.commit() == []
-    assert sql(url, "SELECT count(*) FROM orders") == 2
-    assert "foreign" not in unmarked.shared.warnings[0]
+    failure = unmarked.seal() if last == "COMMIT" else second
+    assert "need the table raytx_marks" in failure.message or "foreign" in failure.message
+    unmarked.abort()
+    assert sql(url, "SELECT count(*) FROM orders") == 0
 
 
-def test_a_rerun_gives_a_step_that_sets_nothing_the_tenant_of_the_login(url, steps_of):
+def test_a_step_cannot_fire_the_triggers_of_another_tenant_by_name(url, steps_of):
     def last_step():
         book(steps, "ax -y")
         fire = "INSERT INTO orders VALUES ('z'); SET CONSTRAINTS total IMMEDIATE"
@@ -189,9 +188,8 @@ def test_a_rerun_gives_a_step_that_sets_nothing_the_tenant_of_the_login(url, ste
 
     sql(url, TOTALS)
     steps = steps_of(Plain(make_conninfo(url, options="-c my.tenant=usual")))
-    steps.rerun(last_step())
-    last_step()
-    assert steps.commit() == ["x a", "y usual", "z b"]
+    assert "would run for the rows of an earlier step" in last_step().message
+    assert steps.abort() == []
 
 
 def test_without_marks_no_trigger_writes_under_the_wrong_tenant(unmarked):
@@ -201,7 +199,6 @@ def test_without_marks_no_trigger_writes_under_the_wrong_tenant(unmarked):
             unmarked.run(running(f"SET LOCAL my.tenant = {booking[0]}", insert))
         return unmarked.seal()
 
-    unmarked.rerun(seal())
     failure = seal()
     assert failure.cause is FailureCause.MISFIT
     assert "need the table raytx_marks" in failure.message

@@ -121,11 +121,9 @@ def test_no_other_way_of_firing_gives_triggers_the_tenant_of_a_later_step(url, s
     sql(url, f"{COPIES}; CREATE FUNCTION fire() RETURNS void AS {body}")
     steps = steps_of(service_on(new_engine(url, "psycopg")))
     steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
-    steps.rerun(steps.attempt(lambda db: run(db, TENANT("Y"), check)))
-    assert "SET CONSTRAINTS ALL IMMEDIATE" in steps.shared.warnings[0]
-    steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
-    steps.run(lambda db: run(db, TENANT("Y"), ORDER("b"), check))
-    assert steps.commit() == ["aX", "bY"]
+    failure = steps.attempt(lambda db: run(db, TENANT("Y"), check))
+    assert "send SET CONSTRAINTS ALL IMMEDIATE as a statement of its own" in failure.message
+    assert steps.abort() == []
 
     steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
     steps.run(lambda db: run(db, TENANT("Y"), "SET CONSTRAINTS notes_parent_fkey IMMEDIATE"))
