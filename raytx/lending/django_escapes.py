@@ -1,7 +1,6 @@
 """Notices the statements that Django sends on another connection than the lent one.
 
-In a service's step, a write goes unnoticed if it happens after the handler has returned, or in an
-existing thread that takes its work from one of the app's own queues.
+A write goes unnoticed in an existing thread that takes its work from one of the app's own queues.
 """
 
 import asyncio
@@ -21,7 +20,14 @@ from .reads.fresh_rows import cursor_for
 from .reads.stale_reads import OutsideRead, check_read
 from .settings.session_state import only_reads
 from .statements import Effect, text_of
-from .watched_threads import LISTENER, WATCHED, refuse_abandoned_work, watch_threads
+from .watched_threads import (
+    LISTENER,
+    WATCHED,
+    guarded_loan,
+    refuse_abandoned_work,
+    refuse_outside_write,
+    watch_threads,
+)
 
 _ELSEWHERE: Final = (
     "Django uses another connection than the step's, in a thread or through its asynchronous ORM, "
@@ -81,8 +87,9 @@ def _check(loan: Loan, alias: str, text: str) -> bool:
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
     if writes and loan.is_abandoned:
         refuse_abandoned_work()
-    # Nothing is left to refuse after the end.
     if loan.has_ended:
+        if writes and not is_confined and guarded_loan():
+            refuse_outside_write(loan)
         if writes and loan.warn and is_confined:
             loan.warn(_IN_THREAD.format(loan.lender.locate(whole_stack())))
         return False

@@ -16,7 +16,13 @@ from .app_errors import whole_stack
 from .loan import LOAN, Loan
 from .reads.fresh_rows import cursor_for
 from .reads.stale_reads import OutsideRead, check_read
-from .watched_threads import LISTENER, WATCHED, refuse_abandoned_work
+from .watched_threads import (
+    LISTENER,
+    WATCHED,
+    guarded_loan,
+    refuse_abandoned_work,
+    refuse_outside_write,
+)
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
 WRITE: Final = re.compile(
@@ -145,7 +151,8 @@ def _before_commit(connection: Any) -> None:
 def _bypassed_loan(connection: Any) -> Loan | None:
     loan = LOAN.get()
     if loan is None and (watched := WATCHED.get()):
-        loan = watched if watched.lender.confines_handler or not watched.has_ended else None
+        is_over = watched.has_ended and not (watched.lender.confines_handler or guarded_loan())
+        loan = None if is_over else watched
     if loan is None or loan.warn is None or connection.invalidated:
         return None
     return None if hasattr(connection.connection, "borrower") else loan
@@ -167,12 +174,15 @@ def _report(loan: Loan, connection: Any) -> None:
     # No app can allow these, because it has named the engine through which it means to write.
     is_refused = not loan.has_ended if is_confined else is_named and LOAN.get() is loan
     is_strict = loan.lender.rules.refuses(Hazard.OUTSIDE_WRITE) and not loan.has_ended
-    if is_refused or is_strict or loan.is_abandoned:
+    is_late = loan.has_ended and not is_confined and guarded_loan() is loan
+    if is_refused or is_strict or is_late or loan.is_abandoned:
         # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
         with suppress(connection.dialect.dbapi.ProgrammingError):
             connection.connection.rollback()
     if loan.is_abandoned:
         refuse_abandoned_work()
+    if is_late:
+        refuse_outside_write(loan)
     what = _ESCAPED + loan.lender.locate(whole_stack())
     if is_refused:
         loan.failure = EscapedWriteError(f"{what}: {_FOR_REQUEST if is_confined else _FOR_NAMED}")

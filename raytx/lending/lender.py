@@ -41,8 +41,8 @@ class Lender:
         rolls_back_failed_commits: whether committing a failed transaction rolls it back, as in
             PostgreSQL, instead of raising.
         confines_handler: whether all of a handler's threads and connections must stay within the
-            transaction. Otherwise, the app may allow `outside_write`, and a thread that outlives
-            its handler counts as the service's own background work.
+            transaction. Otherwise, the app may allow `outside_write`, and a daemon thread that
+            outlives its handler counts as the service's own background work.
         checks_reads: whether to look for queries on other connections that miss the flow's writes.
         judge_outside: replaces the checks of a statement that an ORM is about to send on another
             connection. It gets the loan, the ORM's name for the server, the database and the text.

@@ -25,6 +25,17 @@ _FOR_STEPS: Final = (
     "concurrent.futures:ThreadPoolExecutor.submit",
     "sqlalchemy.engine:Connection._execute_context",
     "django.db.backends.utils:CursorWrapper._execute_with_wrappers",
+    # From a service's first step, to tell its background threads from a handler's unfinished work.
+    "threading:Thread.__init__",
+    "threading:Thread.daemon",
+    # From a service's first step, for each installed driver, to stop a write on another connection.
+    "psycopg:BaseConnection._exec_command",
+    "psycopg._cursor_base:BaseCursor._execute_gen",
+    "psycopg._cursor_base:BaseCursor._executemany_gen_pipeline",
+    "psycopg._cursor_base:BaseCursor._executemany_gen_no_pipeline",
+    "psycopg._cursor_base:BaseCursor._start_copy_gen",
+    "psycopg._cursor_base:BaseCursor._stream_send_gen",
+    "pymysql:Connection._execute_command",
     # Once a `Join` or a service on PostgreSQL uses SQLAlchemy. The first one makes the app's engine
     # hand out the step's connection, and the others let a callback use the step's objects.
     "sqlalchemy.pool:Pool.connect",

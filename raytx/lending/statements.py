@@ -88,7 +88,7 @@ def effects_of(text: str, parameters: object = None) -> Effect:
 
 
 def is_one_query(text: str) -> bool:
-    return bool(re.fullmatch(r"[ (]*(?:select|with|table)\b[^;]*;?", _code_of(text)))
+    return bool(re.fullmatch(r"[ (]*(?:select|with|table)\b[^;]*;?", code_of(text)))
 
 
 def calls_in(text: str) -> set[str]:
@@ -104,12 +104,12 @@ def fired_names(text: str) -> set[str]:
 def session_names(text: str) -> set[str]:
     """Return the settings that a statement changes for longer than its transaction."""
     calls = re.findall(r"set_config\s*\(\s*'([\w.]+)'[^;()]*false", text.lower())
-    return {*_SESSION_NAME.findall(_code_of(text)), *calls}
+    return {*_SESSION_NAME.findall(code_of(text)), *calls}
 
 
 def _read(text: str) -> tuple[Effect, tuple[str, ...]]:
     """Return the effects, and the last argument of each `set_config`."""
-    code = _code_of(text)
+    code = code_of(text)
     # A lock that is missed would be released too early, so even a quoted name counts.
     effects = Effect.LOCKS | Effect.LOCKS_ADVISORY if "_advisory_" in text.lower() else Effect.NONE
     for effect, test in _TESTS:
@@ -121,7 +121,7 @@ def _read(text: str) -> tuple[Effect, tuple[str, ...]]:
 _cached: Final = lru_cache(2_048)(_read)
 
 
-def _code_of(text: str) -> str:
+def code_of(text: str) -> str:
     """Drop comments and text values, but keep those that stand for a boolean."""
 
     def replace(found: re.Match[str]) -> str:

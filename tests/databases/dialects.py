@@ -11,6 +11,7 @@ from pymysql.constants import CLIENT
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import driver_options, options_of
+from raytx.lending.watched_threads import watching
 
 
 class OnPostgres:
@@ -117,8 +118,8 @@ def on(url: str) -> OnPostgres | OnMysql:
 
 
 def sql(url: str, statement: str):
-    """Run a statement, and return its first value."""
-    return on(url).sql(url, statement)
+    """Run a statement, and return its first value. In a handler, it stands for another program."""
+    return watching(None, on(url).sql, url, statement)
 
 
 def new_database(server, schema: str | None = None) -> str:

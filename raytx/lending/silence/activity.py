@@ -94,3 +94,7 @@ def follow_psycopg(driver: Any, activity: Activity) -> None:
 def activity_of(driver: Any) -> Activity:
     """Return the activity that follows a psycopg connection, or else a new one."""
     return vars(driver).get(_ATTRIBUTE) or Activity()
+
+
+def is_followed(driver: Any) -> bool:
+    return _ATTRIBUTE in vars(driver)

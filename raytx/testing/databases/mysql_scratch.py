@@ -25,6 +25,7 @@ from raytx.actors.runtime.databases.mysql.options import OF_SESSION, driver_opti
 from raytx.actors.runtime.databases.mysql.statements import NOT_CODE
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
 from raytx.lending import patches
+from raytx.lending.drivers.pymysql_escapes import watch_pymysql
 from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.errors import DefiniteError, config_error
@@ -73,6 +74,8 @@ class MysqlScratch:
     @contextmanager
     def confining(self) -> Iterator[None]:
         """Block the connections that the app has opened before the test, and so to real data."""
+        # The end of the block would remove a patch that was installed inside it.
+        watch_pymysql()
         own = vars(pymysql.Connection)["_execute_command"]
 
         def execute(connection: Any, *arguments: Any) -> Any:

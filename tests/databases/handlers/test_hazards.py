@@ -1,8 +1,9 @@
 """Each hazard of a `DatabaseService` is refused, unless its app allows it."""
 
+import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from contextvars import copy_context
 
 import psycopg
@@ -413,3 +414,122 @@ def test_a_write_in_autocommit_mode_of_another_database(url, meets, mode, tmp_pa
     meets("outside_write", Plain(url), work, HERE, kept=[], commits=False)
     with engine.connect() as db:
         assert db.exec_driver_sql(COUNT).scalar() == (0 if mode is HazardMode.REFUSED else 2)
+
+
+def in_block(own):
+    with own.transaction():
+        own.execute(ADD)
+
+
+def by_copy(own):
+    with own.cursor().copy("COPY notes (name) FROM STDIN") as copy:
+        copy.write_row(["a"])
+
+
+def in_pipeline(own):
+    with own.pipeline():
+        own.execute(ADD)
+        own.commit()
+
+
+def by_with(own):
+    with own:
+        own.execute(ADD)
+
+
+WRITES = {
+    "execute": lambda own: own.execute(ADD),
+    "with": by_with,
+    "transaction": in_block,
+    "statement": lambda own: (own.execute(ADD), own.execute("COMMIT")),
+    "script": lambda own: own.execute(f"SELECT 1; {ADD}; COMMIT"),
+    "many": lambda own: own.cursor().executemany("INSERT INTO notes VALUES (%s)", [["a"]]),
+    "copy": by_copy,
+    "stream": lambda own: list(own.cursor().stream(f"{ADD} RETURNING name")),
+    "pipeline": in_pipeline,
+    "function": lambda own: own.execute("SELECT add_a()"),
+}
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("way", WRITES)
+def test_a_write_on_a_connection_of_the_handlers_own(url, meets, way, autocommit):
+    def work(_):
+        with closing(psycopg.connect(url, autocommit=autocommit)) as own, suppress(psycopg.Error):
+            WRITES[way](own)
+            own.commit()
+
+    sql(url, f"CREATE FUNCTION add_a() RETURNS void LANGUAGE sql AS $${ADD}$$")
+    meets("outside_write", Plain(url), work, HERE, "`db`", kept=["a"], commits=False)
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_a_write_on_an_asynchronous_connection(url, meets, autocommit):
+    async def write():
+        own = await psycopg.AsyncConnection.connect(url, autocommit=autocommit)
+        try:
+            await own.execute(ADD)
+            await own.commit()
+        finally:
+            await own.close()
+
+    meets("outside_write", Plain(url), lambda _: asyncio.run(write()), kept=["a"], commits=False)
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_another_connection_may_read_lock_and_roll_back(url, is_harmless, autocommit):
+    def work(_):
+        with psycopg.connect(url, autocommit=autocommit) as own:
+            assert own.execute(COUNT).fetchone() == (0,)
+            own.execute("SELECT nextval('numbers'), 'delete from notes' FROM others FOR UPDATE")
+            own.execute("UPDATE notes SET name = 'b'")
+            own.execute("CREATE TEMP TABLE drafts (n int)")
+            own.execute("INSERT INTO drafts VALUES (1)")
+            own.cursor().executemany("INSERT INTO drafts VALUES (%s)", [[2]])
+            own.commit()
+            with own.transaction(force_rollback=True):
+                own.execute(ADD)
+            with pytest.raises(psycopg.DataError):
+                own.execute("SELECT abs(1 / 0)")
+            own.rollback()
+            assert own.execute("SELECT count(*) FROM drafts").fetchone() == (2,)
+
+    sql(url, "CREATE TABLE others AS SELECT 1 n; CREATE SEQUENCE numbers")
+    is_harmless(Plain(url), work, [])
+
+
+@pytest.mark.parametrize("kind", ["thread", "pool", "daemon"])
+@pytest.mark.parametrize("library", ["psycopg", "sqlalchemy", "django"])
+@pytest.mark.usefixtures("django_service")
+def test_only_a_daemon_may_write_after_its_handler(url, steps_of, mode, library, kind):
+    def write():
+        assert has_returned.wait(WAIT_S)
+        without_errors(writes[library])
+        has_written.set()
+
+    def with_psycopg():
+        with psycopg.connect(url, autocommit=True) as own:
+            own.execute(ADD)
+
+    def work(_):
+        if kind == "pool":
+            pool.submit(write)
+        else:
+            threading.Thread(target=write, daemon=kind == "daemon" or None).start()
+
+    engine = new_engine(url, "psycopg2")
+    writes = {
+        "psycopg": with_psycopg,
+        "sqlalchemy": lambda: on(engine, ADD),
+        "django": lambda: with_django(ADD),
+    }
+    has_returned = threading.Event()
+    has_written = threading.Event()
+    steps = steps_of(Plain(url), mode.rules("east.outside_write"))
+    with ThreadPoolExecutor(1) as pool:
+        steps.run(work)
+        has_returned.set()
+        assert has_written.wait(WAIT_S)
+    is_refused = mode is HazardMode.REFUSED and kind != "daemon"
+    assert steps.abort() == ([] if is_refused else ["a"])
+    assert [HERE in text for text in steps.shared.warnings] == [True] * is_refused

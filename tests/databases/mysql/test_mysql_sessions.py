@@ -12,17 +12,17 @@ import pytest
 from pymysql.constants import CLIENT
 from sqlalchemy.orm import Session
 
-from databases.banks import BanksRig, transfer
+from databases.banks import BanksRig
 from databases.dialects import OnMysql, new_database, sql
 from polling import until
-from raytx import App, DatabaseService, DefiniteError, RaytxError, Refused
+from raytx import App, DatabaseService, DefiniteError, RaytxError, Refused, connect
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.mysql.django_options import options_of_django, with_alias
 from raytx.actors.runtime.databases.mysql.driver import BareDriver
 from raytx.actors.runtime.databases.mysql.options import IGNORED, driver_options, options_of
 from raytx.actors.runtime.databases.mysql.statements import statements_in
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.deploy.databases.setting_warnings import setting_warnings
+from raytx.deploy.databases.ignored_settings import refuse_ignored_settings
 from raytx.hazards.rules import HazardRules
 from raytx_web import after_commit
 
@@ -51,8 +51,12 @@ def notebook(url, **attributes):
     return type("Shop", (Notebook,), attributes)(url)
 
 
-def warnings_of(service, **options):
-    return "".join(setting_warnings(App([service], [], **options)))
+def refusal_of(service, **options):
+    try:
+        refuse_ignored_settings(App([service], [], **options))
+    except DefiniteError as error:
+        return error.message
+    return ""
 
 
 def rows(statement):
@@ -117,7 +121,7 @@ def test_every_flow_has_the_settings_of_a_new_connection(
         assert repr(steps.run(rows(f"SELECT {shown}"))) == repr((1, tuple(plain)))
         end()
     steps.service.check_database()
-    assert not warnings_of(steps.service)
+    assert not refusal_of(steps.service)
 
 
 @pytest.mark.parametrize("statement", ["SET ROLE ALL", "/*!80000 SET ROLE ALL */"])
@@ -149,8 +153,8 @@ def test_a_setting_that_no_step_gets_is_named(url, own, query, init_connect, wor
     sql(url, f'SET GLOBAL init_connect = "{init_connect}"')
     service = Notebook(f"{own}&{query}")
     service.check_database()
-    assert words in warnings_of(service)
-    assert not warnings_of(service, allow=["east.ignored_setting"])
+    assert words in refusal_of(service)
+    assert not refusal_of(service, allow=["east.ignored_setting"])
 
 
 @pytest.mark.parametrize(
@@ -172,8 +176,8 @@ def test_a_service_chooses_its_row_counts(url, steps_of, choice, count):
     steps = steps_of(notebook(url, mysql_row_counts=choice))
     upsert = rows(f"{ADD} ON DUPLICATE KEY UPDATE name = name")
     assert [steps.run(upsert), steps.run(upsert)] == [(1,), (count,)]
-    assert ("mysql_row_counts" in warnings_of(steps.service)) == (choice is None)
-    assert not warnings_of(notebook(url, mysql_row_counts=None, transact_work=transact_save))
+    assert ("mysql_row_counts" in refusal_of(steps.service)) == (choice is None)
+    assert not refusal_of(notebook(url, mysql_row_counts=None, transact_work=transact_save))
 
 
 def test_the_flags_of_an_alias_do_not_change_the_row_counts():
@@ -185,10 +189,10 @@ def test_the_flags_of_an_alias_do_not_change_the_row_counts():
     assert "FOUND_ROWS" in options[IGNORED][0]
 
 
-def test_the_deploy_warns_of_missing_row_counts(mysql, tmp_path, caplog):
-    with BanksRig(mysql, tmp_path / "data") as rig:
-        assert rig.run(transfer, 1).committed
-    assert "set mysql_row_counts" in caplog.text
+def test_the_deploy_is_refused_without_row_counts(url, tmp_path):
+    app = App([notebook(url, mysql_row_counts=None)], [])
+    with pytest.raises(DefiniteError, match="set mysql_row_counts"):
+        connect(tmp_path, app=app, in_process=True)
 
 
 @pytest.mark.parametrize(
@@ -245,7 +249,7 @@ def test_the_deploy_says_if_the_server_does_not_count_errors(url, table, row):
     switch = f"UPDATE performance_schema.setup_{table} SET enabled = '{{}}' WHERE {row}"
     sql(url, switch.format("NO"))
     try:
-        assert "instrument `error`" in warnings_of(Notebook(url))
+        assert "instrument `error`" in refusal_of(Notebook(url))
     finally:
         sql(url, switch.format("YES"))
 
@@ -351,3 +355,47 @@ def test_a_url_overrides_only_the_settings_that_it_has(url, steps_of):
 def test_a_script_is_split_only_between_its_statements():
     script = "/* a; */ SET @a = ';\\';', `;` = 1-1;; -- b;\n/*! DO 1 */; # c;"
     assert statements_in(script) == ["SET @a = ';\\';', `;` = 1-1", "/*! DO 1 */"]
+
+
+def on_another_connection(url, script, *, autocommit):
+    def work(_):
+        options = driver_options(options_of("other", url))
+        with pymysql.connect(**options, autocommit=autocommit) as own, own.cursor() as cursor:
+            for statement in script:
+                own.commit() if statement == "commit()" else cursor.execute(statement)
+
+    return work
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize(
+    "script",
+    [
+        [ADD, "commit()"],
+        ["BEGIN", ADD, "COMMIT"],
+        [f"# it's a note\n{ADD}", "SET autocommit = 1"],
+        [ADD, "START TRANSACTION"],
+        [ADD, "CREATE TABLE others (n int)"],
+    ],
+)
+def test_a_write_on_another_connection_fails_before_it_commits(url, steps_of, script, autocommit):
+    steps = steps_of(Notebook(url))
+    failure = steps.attempt(on_another_connection(url, script, autocommit=autocommit))
+    assert 'add "outside_write"' in failure.message.replace("east.", "")
+    assert steps.abort() == []
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_another_connection_may_read_and_roll_back(url, steps_of, autocommit):
+    script = [
+        r"SELECT REPLACE ('it\'s; delete from notes', 'a', 'b') FROM notes FOR UPDATE",
+        "CREATE TEMPORARY TABLE drafts (n int)",
+        "INSERT INTO `drafts` VALUES (1)",
+        "BEGIN",
+        ADD,
+        "ROLLBACK",
+        "commit()",
+    ]
+    steps = steps_of(Notebook(url))
+    steps.run(on_another_connection(url, script, autocommit=autocommit))
+    assert steps.commit() == []

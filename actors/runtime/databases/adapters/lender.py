@@ -1,6 +1,7 @@
 """How raytx's own services lend their transactions."""
 
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from typing import Final
@@ -9,7 +10,7 @@ from raytx.actors.runtime.databases.attributes import settings_outlast_commits_o
 from raytx.hazards.rules import HazardRules
 from raytx.lending.escapes import watch_engines
 from raytx.lending.lender import KeyChecks, Lender
-from raytx.lending.watched_threads import watch_threads
+from raytx.lending.watched_threads import note_background_threads, watch_threads
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.storage.app_sql import TransactionMisusedError
 
@@ -36,11 +37,26 @@ def lender_of(service: object, rules: HazardRules) -> Lender:
 
 
 def watch_connections() -> None:
-    """Watch a handler's threads, and the connections of each ORM that the app has imported."""
+    """Watch a handler's threads, the drivers, and each ORM that the app has imported."""
     watch_threads()
+    note_background_threads()
+    _watch_drivers()
     watch_engines()
     if "django.db.backends.utils" in sys.modules:
         _watch_django()
+
+
+@cache
+def _watch_drivers() -> None:
+    """Patch those that are installed, because a handler may import one just before it writes."""
+    with suppress(ImportError):
+        from raytx.lending.drivers.psycopg_escapes import watch_psycopg  # noqa: PLC0415 - an extra
+
+        watch_psycopg()
+    with suppress(ImportError):
+        from raytx.lending.drivers.pymysql_escapes import watch_pymysql  # noqa: PLC0415 - an extra
+
+        watch_pymysql()
 
 
 @cache
