@@ -12,8 +12,15 @@ const TRANSACTION_CONTROL = /^\s*(begin|start|commit|end|rollback|abort|prepare\
 // A COMMIT evaluates this cursor and therefore fails, wherever it is hidden in the app's SQL
 const GUARD = "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 const PLAIN_ONLY = 'send only a plain BEGIN, COMMIT or ROLLBACK'
-// An unfinished transaction is always refused, join() surrounds the whole app, and all queries use the one pool
-const KNOWS = ['dropped_write', 'skipped_middleware', 'stale_read', 'redirects_succeed']
+// An unfinished transaction is always refused, join() surrounds the whole app, and all queries use the one pool.
+// No transaction stays open, so `unused_database` cannot occur.
+const KNOWS = ['dropped_write', 'skipped_middleware', 'stale_read', 'write_in_get', 'unused_database', 'missed_work', 'redirects_succeed']
+// The rows that the session has written lately, in the tables whose writes its transaction has not rolled back
+const WRITES = `SELECT relname, n_tup_ins + n_tup_upd + n_tup_del AS count, relid IN (SELECT relation FROM pg_locks
+  WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock') AS kept FROM pg_stat_xact_user_tables
+  WHERE schemaname !~ '^pg_temp' AND n_tup_ins + n_tup_upd + n_tup_del > 0`
+const DEFERRED = `SELECT string_agg(format('%s.%I', connamespace::regnamespace, conname), ',') AS names FROM pg_constraint
+  WHERE contype = 't' AND condeferred AND has_schema_privilege(connamespace, 'USAGE')`
 const current = new AsyncLocalStorage()
 
 class Refusal extends Error {}
@@ -51,7 +58,7 @@ export function join(app, pool, secret) {
   }
 }
 
-async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepare, requests, redirects_succeed }, host) {
+async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepare, requests, redirects_succeed, refuses }, host) {
   const duration = Math.min(timeout_ms, DURATION_MS_MAX), signal = AbortSignal.timeout(duration)
   await db.query(`BEGIN; ${GUARD}`)
   const { rows } = await db.query(
@@ -61,8 +68,10 @@ async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepa
   if (rows[0].free) return { outcome: 'unclaimed', message: 'raytx is not waiting for this request, or uses another database' }
 
   const loan = new Loan(db), responses = []
+  const before = !prepare && refuses?.includes('write_in_get') && (await db.query(WRITES)).rows
   try {
     for (const request of requests) {
+      if (responses.length) await fireDeferredTriggers(db)
       const response = await dispatch((...args) => current.run(loan, app, ...args), resolved(request, responses), host, signal)
       if (loan.failure) throw loan.failure
       responses.push(response)
@@ -71,6 +80,7 @@ async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepa
       return { outcome: 'rolled_back', responses, has_written: Boolean(prepare && written?.rowCount) }
     }
   } finally { loan.isOver = true }
+  if (before) await refuseWrites(db, before)
   if (!prepare) return { outcome: 'rolled_back', responses }
   if (requests.length && !loan.isUsed) throw new Refusal('the request never used the pool that was given to join()')
   if (loan.owner) throw new Refusal('the app responded before it ended its transaction')
@@ -86,6 +96,20 @@ async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepa
     throw error
   }
   return { outcome: 'prepared', responses }
+}
+
+// A request must see the work of the earlier ones, as it would after their commits.
+async function fireDeferredTriggers(db) {
+  const { names } = (await db.query(DEFERRED)).rows[0]
+  if (names) await db.query(`SET CONSTRAINTS ${names} IMMEDIATE; SET CONSTRAINTS ${names} DEFERRED`)
+}
+
+async function refuseWrites(db, before) {
+  // A transaction that has failed keeps no writes
+  const { rows } = await db.query(WRITES).catch(() => ({ rows: [] }))
+  const isOld = (now) => before.some((one) => one.relname === now.relname && one.count === now.count)
+  const written = rows.find((now) => now.kept && !isOld(now))
+  if (written) throw new Refusal(`a GET has written to ${written.relname}: use a POST, or allow write_in_get`)
 }
 
 // Lends the envelope's connection to the app, whose own transactions become savepoints.

@@ -49,7 +49,7 @@ def test_the_middleware_answers_a_released_envelope_as_before(rig, name):
             "1",
             str(envelope["claim"]),
         )
-        assert lost(answer, response.json()) == []
+        assert lost(answer, with_released_names(response.json(), answer)) == []
         if answer["outcome"] == "prepared":
             assert committed_receipts(db, envelope) == [tuple(envelope["prepare"]["receipt"])]
     assert (rig.balances(1)[0], rig.prepared()[0]) == (then["result"][2], 0)
@@ -62,7 +62,7 @@ def test_raytx_sends_the_released_fields_and_understands_a_released_answer(rig, 
     assert result_of(rig, name) == then["result"]
     before = json.loads(then["envelope"])
     (now,) = rig.site.envelopes
-    assert lost(types_of(before), types_of(now)) == []
+    assert lost(types_of(before), types_of(with_released_names(now, before))) == []
     assert lost(requests_at(rig.site.url, before), now["requests"]) == []
 
 
@@ -83,7 +83,7 @@ def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, name):
         ) as response:
             assert lost(then["response_headers"], dict(response.headers)) == []
             events = replayed(db, envelopes, then["rows"], events_in(response.iter_lines()))
-        assert lost(then["events"], events) == []
+        assert lost(then["events"], list(map(with_released_names, events, then["events"]))) == []
         if events[-1]["outcome"] == "prepared":
             assert committed_receipts(db, envelopes[-1]) == [
                 tuple(envelopes[-1]["prepare"]["receipt"])
@@ -100,7 +100,7 @@ def test_raytx_continues_an_open_transaction_as_released_and_understands_the_rel
     for before, now in zip(
         map(json.loads, then["envelopes"]), map(json.loads, tap.envelopes), strict=True
     ):
-        assert lost(types_of(before), types_of(now)) == []
+        assert lost(types_of(before), types_of(with_released_names(now, before))) == []
         assert lost(requests_at(rig.site.url, before), now["requests"]) == []
         # An envelope without `open` is the seal.
         assert ("open" in now, now.get("kept")) == ("open" in before, before.get("kept"))
@@ -135,6 +135,15 @@ def requests_at(url, envelope):
         one | {"cookies": one["cookies"] | {"base_url": url}} if "cookies" in one else one
         for one in envelope["requests"]
     ]
+
+
+def with_released_names(now, before):
+    """The two lists of hazards may grow, but must keep the names that they had."""
+    return now | {
+        field: [name for name in now[field] if name in before[field]]
+        for field in ("knows", "refuses")
+        if field in before
+    }
 
 
 def types_of(value):

@@ -1,4 +1,4 @@
-"""The middleware refuses its hazards unless an envelope allows them, and warns of the others."""
+"""The middleware refuses its hazards unless an envelope allows them, and others on request."""
 
 import flask
 import pytest
@@ -208,3 +208,42 @@ def test_only_a_forms_redirect_can_mean_success(site_of, status, outcome):
     assert site.raytx.send(request("/form"))["outcome"] == "rolled_back"
     assert site.raytx.send(request("/form"), redirects_succeed=True)["outcome"] == outcome
     assert outcome != "prepared" or site.commit() == ["a"]
+
+
+@pytest.mark.parametrize("stack", STACKS)
+def test_the_write_of_a_get_is_refused_on_request(url, site_of, stack):
+    sql(url, SUMS)
+    site = site_of(stack)
+    site.works = [lambda _: site.execute("SELECT add_up()")]
+    fields = {"prepare": None, "service": "east", "refuses": ["write_in_get"]}
+    answer = site.raytx.send(request("/jobs/0", "GET"), **fields)
+    assert_refused(site, answer, "GET /jobs/0 has written to totals")
+    check_refusal("east.write_in_get", answer["message"])
+
+
+def test_a_get_may_roll_its_write_back_or_use_a_temporary_table(site_of):
+    def work(_):
+        with site.engine.connect() as db:
+            db.exec_driver_sql(note("a"))
+            db.rollback()
+        site.execute("CREATE TEMP TABLE drafts AS SELECT 1 n", "INSERT INTO drafts VALUES (2)")
+
+    site = site_of("flask psycopg")
+    site.works = [work]
+    answer = site.raytx.send(request("/jobs/0", "GET"), prepare=None, refuses=["write_in_get"])
+    assert statuses(answer) == [200]
+
+
+@pytest.mark.parametrize("does_write", [True, False])
+def test_a_read_is_refused_only_if_a_deferred_trigger_does_write(url, site_of, does_write):
+    sums = SUMS.replace("n + 1'", f"n + 1 WHERE {does_write}'")
+    sql(url, f"{sums}; {TRIGGER.format('INITIALLY DEFERRED')}")
+    site = site_of("flask psycopg")
+    site.works = [lambda _: site.execute(note("a")), lambda _: site.execute("TABLE totals")]
+    requests = [request("/jobs/0"), request("/jobs/1", "GET")]
+    answer = site.raytx.send(*requests, refuses=["missed_work"])
+    if does_write:
+        assert_refused(site, answer, "GET /jobs/1 has read the table totals")
+    else:
+        assert site.commit() == ["a"]
+        assert warnings_of(answer, "missed_work") == []

@@ -270,6 +270,7 @@ def test_flows_whose_authentication_writes_a_row_can_read_and_then_write(rig):
         await tx.step("east.read", 0)
         await tx.step("east.add", (0, -1))
 
+    rig.app_options = {"allow": ["east.write_in_get"]}
     handles = [rig.submit(careful) for _ in range(3)]
     assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
     assert rig.balances() == [97, 100]

@@ -55,6 +55,11 @@ def add(web, **options):
     return web.post("/accounts/0", json={"amount": 1}, **options)
 
 
+def credit(rig):
+    with rig.site.engine.begin() as db:
+        db.exec_driver_sql("UPDATE accounts SET balance = balance + 1 WHERE id = 0")
+
+
 def without_knows(deliver):
     """Answer as a middleware that implements none of the protocol's optional parts."""
     status, headers, body = deliver()
@@ -77,6 +82,54 @@ def test_a_caught_redirect(meets):
             web.post("/form")
 
     meets("east.caught_redirect", script, HERE, "redirects_mean_success", amount=0)
+
+
+@modes
+@pytest.mark.parametrize("status", [300, 301, 304, 307, 308])
+def test_any_other_caught_redirect(rig, meets, status):
+    def script(web):
+        with suppress(httpx2.HTTPStatusError):
+            web.post("/moved")
+
+    rig.site.plain.post("/moved")(lambda: credit(rig) or flask.redirect("/thanks", status))
+    rig.east.redirects_mean_success = True
+    meets("east.caught_redirect", script, HERE, f"({status})", amount=0)
+
+
+@modes
+def test_a_write_in_a_get(rig, meets):
+    rig.site.plain.get("/visit")(lambda: credit(rig) or "done")
+    meets("east.write_in_get", lambda web: web.get("/visit"), HERE, "GET /visit", amount=0)
+
+
+@modes
+def test_a_middleware_that_only_warns_of_a_write_in_a_get(rig, mode):
+    def as_before(deliver):
+        status, headers, body = deliver()
+        answer = json.loads(body)
+        answer["knows"].remove("write_in_get")
+        answer["warnings"] = ["GET /accounts/0 has written [write_in_get]"] * is_writing
+        return status, headers, json.dumps(answer).encode()
+
+    rig.site.faults += [as_before] * 2
+    rig.app_options = mode.options("east.old_middleware")
+    for is_writing in (False, True):
+        outcome = rig.call(lambda web: web.get("/accounts/0"))
+        is_refused = is_writing and mode is HazardMode.REFUSED
+        assert outcome.committed is not is_refused
+        assert ("cannot refuse write_in_get" in outcome.message) is is_refused
+
+
+def test_a_participant_must_know_the_hazards_that_its_envelope_can_meet(rig):
+    def knowing_three(deliver):
+        status, headers, body = deliver()
+        knows = ["dropped_write", "skipped_middleware", "stale_read"]
+        return status, headers, json.dumps(json.loads(body) | {"knows": knows}).encode()
+
+    rig.site.faults += [knowing_three] * 2
+    assert rig.call(add).committed
+    outcome = rig.call(lambda web: web.get("/accounts/0"))
+    check_refusal("east.old_middleware", outcome.message, "write_in_get")
 
 
 @pytest.mark.usefixtures("forms")
@@ -151,7 +204,9 @@ def test_each_envelope_names_what_the_middleware_must_refuse(rig, mode):
     assert rig.call(add).committed
     (envelope,) = rig.site.envelopes
     allowed = {"stale_read"} if mode is HazardMode.ALLOWED else set()
-    assert {*envelope["refuses"]} == {"dropped_write", "skipped_middleware", "stale_read"} - allowed
+    always = {"dropped_write", "skipped_middleware", "stale_read"}
+    on_request = {"write_in_get", "unused_database", "missed_work"}
+    assert {*envelope["refuses"]} == (always | on_request) - allowed
     assert {*envelope.get("allows", [])} == allowed
     assert envelope["service"] == "east"
 
@@ -206,19 +261,21 @@ def test_an_old_middleware_cannot_turn_a_redirect_into_a_lost_write(rig, monkeyp
     assert "does not support" in setup_check.mistakes_of(rig.east, rules)[0].found
 
 
-@pytest.mark.parametrize("allows", [False, True])
-def test_a_write_without_the_database_causes_one_warning(rig, caplog, allows):
-    rig.site.plain.post("/files/<name>/<int:part>")(lambda name, part: "stored")
+@modes
+def test_a_write_without_the_database(rig, meets):
+    def script(web):
+        add(web)
+        web.post("/files/a")
+
+    rig.site.plain.post("/files/<name>")(lambda name: "stored")
     rig.east.stays_open = True
-    rig.app_options = {"allow": ["east.unused_database"] * allows}
-    assert rig.call(lambda web: [add(web), *(web.post(f"/files/a/{n}") for n in (1, 2))]).committed
-    logged = [one.getMessage() for one in caplog.records if one.name == "raytx"]
-    assert sum("POST /files/a/1 has used no database" in text for text in logged) == (not allows)
-    assert "/files/a/2 has" not in caplog.text
+    meets("east.unused_database", script, "POST /files/a has used no database", amount=1)
 
 
 @pytest.mark.slow
-def test_paths_with_ids_do_not_crowd_other_warnings_out(rig, caplog):
+def test_paths_with_ids_do_not_crowd_other_warnings_out(rig, caplog, monkeypatch):
+    monkeypatch.setattr("raytx.actors.runtime.databases.web.envelope.ON_REQUEST", ())
+
     def script(web):
         for name in (*range(30), *ascii_lowercase):
             web.post(["files", name])

@@ -11,10 +11,10 @@ from .lending.app_errors import whole_stack
 from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.loan import Loan, SentStatement
 from .lending.statements import Effect
-from .reports import Warnings, app_line
+from .request_hazards import RequestHazards
 
 _DISCARDED: Final = (
-    "{} has written to {}, and raytx discards the writes of such a request{}: if the flow relies "
+    "{} has written to {}, and raytx discards the writes of such a request: if the flow relies "
     "on them, make them in a POST"
 )
 
@@ -32,14 +32,13 @@ class DiscardedWrites:
             self._stack = whole_stack()
         return send()
 
-    def report(self, request: Request, loan: Loan, warnings: Warnings) -> None:
+    def report(self, request: Request, loan: Loan, hazards: RequestHazards) -> None:
         if self._before is None or loan.link.status() is not TransactionStatus.INTRANS:
             return
         if written := tables_changed(self._before.writes, table_counts(loan.link).writes):
             tables = ", ".join(sorted(written))
-            line = app_line(self._stack)
-            text = _DISCARDED.format(request, tables, line)
-            warnings.add_hazard(Hazard.WRITE_IN_GET, tables + line, text)
+            text = _DISCARDED.format(request, tables)
+            hazards.meet(Hazard.WRITE_IN_GET, tables, text, self._stack)
 
 
 def _may_write(loan: Loan, statement: SentStatement) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
 
-from .hazards.rules import DEFAULT_RULES, OF_MIDDLEWARE, HazardRules
+from .hazards.rules import DEFAULT_RULES, OF_MIDDLEWARE, ON_REQUEST, HazardRules
 
 # Requests travel in envelopes to this path, so a replica that lacks the middleware answers 404 and
 # runs nothing.
@@ -22,7 +22,7 @@ DURATION_MS_MAX: Final = 60_000
 REQUESTS_MAX: Final = 1_000
 SECRET_BYTES_MIN: Final = 24
 # The hazards that this middleware can refuse, and the optional fields that it follows.
-KNOWS: Final = (*OF_MIDDLEWARE, "redirects_succeed", "lists_effects")
+KNOWS: Final = (*OF_MIDDLEWARE, *ON_REQUEST, "redirects_succeed", "lists_effects")
 _AFTER_A_FORM: Final = (302, 303)
 
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
@@ -166,6 +166,7 @@ class Envelope:
     open: Open | None = None
     kept: int = 0
     rules: HazardRules = DEFAULT_RULES
+    refuses: frozenset[str] = frozenset()
     lists_effects: bool = False
 
 
@@ -275,6 +276,7 @@ def parse(body: bytes) -> Envelope:
         rules=HazardRules(
             _names(fields, "allows"), _typed(fields.get("service", ""), str, "service")
         ),
+        refuses=_names(fields, "refuses"),
         lists_effects=fields.get("lists_effects") is True,
     )
 

@@ -21,7 +21,7 @@ FROM pg_class c JOIN (
     SELECT relation, bool_or(mode = 'RowExclusiveLock') AS is_written FROM pg_locks
     WHERE pid = pg_backend_pid() AND mode IN ('AccessShareLock', 'RowExclusiveLock') GROUP BY 1
 ) used ON c.oid = relation WHERE relkind = 'r' AND c.oid >= 16384 AND relname !~ '^raytx_'
-GROUP BY 1"""
+AND relpersistence <> 't' GROUP BY 1"""
 
 
 class TableCounts(NamedTuple):

@@ -1,8 +1,8 @@
 """Notices a request that reads a table before an earlier request's postponed work has changed it.
 
 Without raytx, deferred triggers and `on_commit` callbacks run before the next request. In a flow,
-they wait for the flow's end. A callback's statements are therefore seen only after the commit, and
-of a trigger, only the text can be searched.
+they wait for the flow's end. A callback's statements are therefore seen only after the commit, when
+it is too late to refuse. If the text of a trigger suggests a write, firing it on trial decides.
 """
 
 import re
@@ -15,8 +15,9 @@ from .database import Connection
 from .envelope import Request
 from .footprint import table_counts, tables_changed
 from .hazards.rules import Hazard
-from .lending.drivers.psycopg_names import TransactionStatus
+from .lending.drivers.psycopg_names import DatabaseError, TransactionStatus
 from .lending.watched_threads import LISTENER
+from .request_hazards import RequestHazards
 
 # The deferred triggers of the written tables, each with the code that it may run.
 _PENDING: Final = """
@@ -53,7 +54,7 @@ class MissedWork:
         self._later: list[_LaterRequest] = []
 
     @contextmanager
-    def checking(self, request: Request) -> Iterator[None]:
+    def checking(self, request: Request, hazards: RequestHazards) -> Iterator[None]:
         """Surround a request that is not the transaction's first."""
         connection = self._connection
         link = self._connection.link
@@ -66,7 +67,8 @@ class MissedWork:
         read = tables_changed(before.reads, table_counts(link).reads)
         self._later.append(_LaterRequest(str(request), callbacks, read))
         for name, code in triggers:
-            self._compare(f"deferred trigger {name}", self._later[-1:], code)
+            if suspects := read.intersection(_WRITTEN_TABLE.findall(code.lower())):
+                self._try_triggers(f"deferred trigger {name}", suspects, hazards)
 
     def note_undo(self) -> None:
         """Forget dropped callbacks, but keep the reads: the flow has seen their answers."""
@@ -81,6 +83,23 @@ class MissedWork:
             else callback
             for at, callback in enumerate(self._connection.callbacks)
         ]
+
+    def _try_triggers(self, work: str, suspects: set[str], hazards: RequestHazards) -> None:
+        link = self._connection.link
+        before = table_counts(link)
+        link.rows("SAVEPOINT raytx_trial")
+        try:
+            link.rows("SET CONSTRAINTS ALL IMMEDIATE")
+            missed = suspects & tables_changed(before.writes, table_counts(link).writes)
+            report: Callable[[Hazard, str, str], None] = hazards.meet
+        except DatabaseError:
+            # A later request may still satisfy the constraints, so the suspicion stays unproven.
+            missed = suspects
+            report = self._warnings.add_hazard
+        link.rows("ROLLBACK TO raytx_trial; RELEASE raytx_trial")
+        for table in sorted(missed):
+            text = _MISSED.format(self._later[-1].request, table, work)
+            report(Hazard.MISSED_WORK, f"{work} {table}", text)
 
     def _listen(self, later: list[_LaterRequest], callback: Callable[[], object]) -> None:
         token = LISTENER.set(partial(self._compare, "callback", later))

@@ -15,7 +15,7 @@ from typing import Any, Final
 import httpx2
 import msgspec
 
-from raytx.hazards.rules import OF_MIDDLEWARE, HazardRules
+from raytx.hazards.rules import OF_MIDDLEWARE, ON_REQUEST, HazardRules
 from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, HttpAnswer, Signer, proxy_for
 
 PATH: Final = "/_raytx/v1"
@@ -133,11 +133,21 @@ def is_success(status: int, *, redirects_succeed: bool) -> bool:
     return is_accepted or HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES
 
 
+def is_redirect(status: int) -> bool:
+    return HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST
+
+
+def redirect_remedy(status: int) -> str:
+    """Say how to keep the writes of a request that has been answered with this status."""
+    setting = ", or set `redirects_mean_success = True` on the service"
+    return f"call an endpoint that answers with 2xx{setting if status in AFTER_A_FORM else ''}"
+
+
 def options_of(service: Any, rules: HazardRules) -> dict[str, Any]:
     """Return the fields that all of a service's envelopes have."""
     return {
         "redirects_succeed": service.redirects_mean_success,
-        "refuses": [one for one in OF_MIDDLEWARE if rules.refuses(one)],
+        "refuses": [one for one in (*OF_MIDDLEWARE, *ON_REQUEST) if rules.refuses(one)],
         "allows": sorted(rules.allowed),
         "service": rules.owner,
     }

@@ -13,7 +13,6 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 )
 from raytx.actors.runtime.databases.web.client import StatusError
 from raytx.actors.runtime.databases.web.envelope import (
-    AFTER_A_FORM,
     REDIRECTS,
     CannotConnectError,
     EndpointError,
@@ -25,6 +24,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebReply,
     WebRequest,
     is_success,
+    redirect_remedy,
     retry_after_ms,
 )
 from raytx.orchestrator.errors import ErrorCode
@@ -55,10 +55,9 @@ def refusal_code(status: int, refusals: Mapping[Any, str]) -> str:
 def failure_of_status(error: StatusError, *, has_written: bool) -> Failure:
     """Classify a response of the app that does not refuse the step."""
     response = error.response
-    if has_written and response.status_code in AFTER_A_FORM and response.has_redirect_location:
+    if has_written and response.has_redirect_location:
         message = (
-            f"{error}, so its writes were rolled back: call an endpoint that answers with 2xx, or "
-            "set `redirects_mean_success = True` on the service"
+            f"{error}, so its writes were rolled back: {redirect_remedy(response.status_code)}"
         )
         return failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
     found = failure(

@@ -24,7 +24,14 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.web_hazards import NO_REDIRECTS, old_middleware
-from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, hazard_in, is_refusal
+from raytx.hazards.rules import (
+    DEFAULT_RULES,
+    ON_REQUEST,
+    Hazard,
+    HazardRules,
+    hazard_in,
+    is_refusal,
+)
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe
@@ -77,6 +84,8 @@ def warnings_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistak
     ):
         reply = probe.send(replace(probe.envelope([]), prepare=None))
         texts = [text for text in reply.warnings if hazard_in(text) not in rules.allowed]
+        if rules.refuses(Hazard.OLD_MIDDLEWARE) and not old_middleware(rules, reply):
+            texts += filter(None, [old_middleware(rules, reply, ON_REQUEST)])
         if service.stays_open:
             # One worker must remain for ordinary requests.
             count, problem = probe.occupy_workers(service.connections_max + 1)

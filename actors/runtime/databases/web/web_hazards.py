@@ -1,16 +1,21 @@
 """Refuses the hazards in the requests of one `WebService` session."""
 
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raytx.actors.runtime.databases.web.envelope import (
     AFTER_A_FORM,
+    EFFECTS,
     REDIRECTS,
     WebEnvelope,
     WebReply,
     WebRequest,
+    is_redirect,
+    is_success,
+    redirect_remedy,
 )
 from raytx.actors.runtime.databases.web.outcomes import misfit
-from raytx.hazards.rules import OF_MIDDLEWARE, Hazard, HazardRules
+from raytx.hazards.rules import OF_MIDDLEWARE, Hazard, HazardRules, hazard_in
 from raytx.lending.app_errors import whole_stack
 from raytx.orchestrator.app_code.user_code import app_line
 
@@ -24,7 +29,7 @@ _KEYED: Final = (
 )
 _CAUGHT: Final = (
     "a handler has caught the redirect ({}) of a writing request{}, whose writes were rolled back: "
-    "if this app's redirects mean success, set `redirects_mean_success = True` on the service"
+    "{}"
 )
 
 
@@ -48,17 +53,17 @@ class WebHazards:
 
     def check_reply(self, envelope: WebEnvelope, reply: WebReply) -> None:
         """Call this before the handler gets the responses."""
-        if problem := old_middleware(self._rules, reply):
+        if problem := old_middleware(self._rules, reply, _possible_in(envelope)):
             self._meet(Hazard.OLD_MIDDLEWARE, problem)
         if not reply.responses:
             return
         status = reply.responses[-1].status
-        if status not in AFTER_A_FORM:
-            return
-        if envelope.redirects_succeed and REDIRECTS not in reply.knows:
+        if status in AFTER_A_FORM and envelope.redirects_succeed and REDIRECTS not in reply.knows:
             raise misfit(NO_REDIRECTS)
-        if reply.has_written and not envelope.redirects_succeed:
-            self._redirect = _CAUGHT.format(status, app_line(whole_stack()))
+        is_kept = is_success(status, redirects_succeed=envelope.redirects_succeed)
+        if is_redirect(status) and reply.has_written and not is_kept:
+            line = app_line(whole_stack())
+            self._redirect = _CAUGHT.format(status, line, redirect_remedy(status))
 
     def check_success(self) -> None:
         if self._redirect:
@@ -69,12 +74,26 @@ class WebHazards:
             raise misfit(self._rules.refusal(hazard, text))
 
 
-def old_middleware(rules: HazardRules, reply: WebReply) -> str:
-    """Describe a middleware that would miss a hazard that the app does not allow."""
-    missing = [one for one in OF_MIDDLEWARE if rules.refuses(one) and one not in reply.knows]
+def old_middleware(rules: HazardRules, reply: WebReply, further: Iterable[Hazard] = ()) -> str:
+    """Describe a middleware that would let a hazard pass, although the app does not allow it."""
+    # Only raytx-web lists effects. Even if it cannot refuse a further hazard, it warns of it.
+    if EFFECTS in reply.knows:
+        further = (one for one in further if one in map(hazard_in, reply.warnings))
+    hazards = (*OF_MIDDLEWARE, *further)
+    missing = [one for one in hazards if rules.refuses(one) and one not in reply.knows]
     if not missing:
         return ""
     return (
-        f"the app's middleware cannot detect {', '.join(missing)}: use the current raytx-web on "
+        f"the app's middleware cannot refuse {', '.join(missing)}: use the current raytx-web on "
         "every replica"
     )
+
+
+def _possible_in(envelope: WebEnvelope) -> Iterator[Hazard]:
+    """Yield the hazards that only some kinds of envelope can meet."""
+    if envelope.prepare is None:
+        yield Hazard.WRITE_IN_GET
+    if envelope.open:
+        yield Hazard.UNUSED_DATABASE
+    if envelope.prepare and envelope.kept + len(envelope.requests) > 1:
+        yield Hazard.MISSED_WORK

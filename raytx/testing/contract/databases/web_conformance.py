@@ -39,8 +39,13 @@ def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tu
     lost = replace(_NOWHERE, references=[Reference(0, ("no such field",), segment=0)])
     # An app may redirect every unknown path to its login.
     failing = replace(new([*requests, _NOWHERE]), redirects_succeed=False)
-    # These writes are discarded on purpose, so the middleware must not warn of them.
-    unprepared = replace(new(requests), prepare=None, allows=[*failing.allows, Hazard.WRITE_IN_GET])
+    # These writes are discarded on purpose, so the middleware must not object.
+    unprepared = replace(
+        new(requests),
+        prepare=None,
+        refuses=[one for one in failing.refuses if one != Hazard.WRITE_IN_GET],
+        allows=[*failing.allows, Hazard.WRITE_IN_GET],
+    )
     cases: dict[str, tuple[Callable[[], str], str]] = {
         "a valid envelope": (lambda: send(new(requests)), "prepared"),
         "a wrong signature": (lambda: _wrongly_signed(probe, new(requests)), "401"),
