@@ -214,12 +214,9 @@ def rules_table() -> str:
 
 
 def hazards_table() -> str:
-    """Every hazard, and whether it is an error or a warning."""
-    rows = [
-        (f"`{hazard}`", entry.severity.value, entry.mistake, entry.remedy)
-        for hazard, entry in HAZARDS.items()
-    ]
-    return _table(("Name", "Severity", "Mistake", "Remedy"), rows)
+    """Every hazard, with its remedy."""
+    rows = [(f"`{hazard}`", entry.mistake, entry.remedy) for hazard, entry in HAZARDS.items()]
+    return _table(("Name", "Mistake", "Remedy"), rows)
 
 
 def metrics_table() -> str:

@@ -47,15 +47,7 @@ class HazardScope(StrEnum):
     SERVICE = auto()
 
 
-class Severity(StrEnum):
-    """What a hazard causes in an app that does not allow it."""
-
-    ERROR = auto()
-    WARNING = auto()
-
-
 class HazardEntry(NamedTuple):
-    severity: Severity
     scope: HazardScope
     mistake: str
     remedy: str
@@ -63,83 +55,71 @@ class HazardEntry(NamedTuple):
 
 HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     Hazard.CAUGHT_MISTAKE: HazardEntry(
-        Severity.ERROR,
         HazardScope.FLOW,
         "A flow catches `E_SERVICE_DEFINITION`, and so takes a programming error for a refusal.",
         "Fix the error that the message describes.",
     ),
     Hazard.RETURNED_REFUSAL: HazardEntry(
-        Severity.ERROR,
         HazardScope.FLOW,
-        "A flow returns `Refused`, which would commit its steps like any other value. The flow "
-        "fails with `E_FLOW_FAILED`.",
-        "Write `raise Abort(code)`.",
+        "A flow returns `Refused` or `NotYet`, which would commit its steps like any other value. "
+        "The flow fails with `E_FLOW_FAILED`. If either is a part of the value, only a test fails.",
+        "Write `raise Abort(code)`, or wait with `tx.wait` or `tx.sleep`.",
     ),
     Hazard.UNREAD_REFUSAL: HazardEntry(
-        Severity.ERROR,
         HazardScope.APP,
         "A `with connect(...)` block ends, but a request was refused for good, and nobody has "
         "read its handle. The block raises the refusal, unless it is an event's lost race.",
         "Read the handle, and deal with its error.",
     ),
     Hazard.UNSTORED_CHANGE: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
-        'A handler changes its copy of a value, as in `state[key]["n"] -= 1`. This fails the '
-        "contract check. A running app only warns.",
-        "Assign the value back to `state[key]`.",
+        'A handler changes its copy of a value, as in `state[key]["n"] -= 1`, and does not store '
+        "it. If the handler returns the changed copy, only a test fails.",
+        "Assign the value back to `state[key]`, or copy it before you change it.",
     ),
     Hazard.IGNORED_SETTING: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "A service has an attribute that raytx cannot use, such as a misspelt isolation level. "
-        "This fails `App(...)`. A database setting that steps do not get, or a missing "
-        "`mysql_row_counts`, only causes a warning.",
+        "This fails `App(...)`. A database setting that steps do not get, such as a Django option, "
+        "or a missing `mysql_row_counts`, fails the deploy.",
         "Correct or rename the attribute or setting.",
     ),
     Hazard.OUTSIDE_WRITE: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
-        "A handler commits through another SQLAlchemy engine, a thread or a second Django "
-        "connection. An abort would not undo that write.",
-        "Name the engine in the service's `engine`, and write in the handler's thread.",
+        "A handler commits a write on another psycopg or PyMySQL connection, through another "
+        "SQLAlchemy engine or Django connection, or in a thread. An abort would not undo it.",
+        "Write through `db` or the service's `engine`, and in the handler's thread.",
     ),
     Hazard.DROPPED_WRITE: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "A handler or a writing request succeeds, but leaves a session open with writes, or "
         "closes a session with `bind=db.connection()` that has some. They are rolled back.",
         "Commit or roll back the session. A middleware that commits it must be inside `Join`.",
     ),
     Hazard.STALE_READ: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "A query on another connection may miss the flow's writes. In a web app, raytx first "
         "tries to repeat it on the flow's connection.",
         "Read through the service's engine, or list the replica in `Join`.",
     ),
     Hazard.LATE_LOCK: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "Above `READ COMMITTED`, a handler sends `LOCK TABLE`, but raytx's own queries have "
         "already fixed the snapshot.",
         "Lock a row, or use `READ COMMITTED`.",
     ),
     Hazard.ENDED_SETTING: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "A statement follows a commit on `db`, or Django's outermost `atomic()`, that has ended "
         "a local `search_path`, `role` or custom setting.",
         "Set the service's `settings_outlast_commits` to `True` or `False`.",
     ),
     Hazard.SKIPPED_MIDDLEWARE: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "A FastAPI or Starlette app has middlewares outside `Join`, which a flow's requests skip.",
         "Give `Join` `whole_app=True` to run them, or `False` to skip them.",
     ),
     Hazard.IDEMPOTENCY_KEY: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "A writing request has an `Idempotency-Key`. An app that caches its answers would replay "
         "one whose write was rolled back.",
@@ -147,20 +127,17 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         "keys in the same database.",
     ),
     Hazard.CAUGHT_REDIRECT: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
-        "An endpoint writes and answers 302 or 303, and the handler catches that error and "
-        "succeeds. The write was rolled back.",
-        "Set the service's `redirects_mean_success`.",
+        "An endpoint writes and answers with a 3xx status, and the handler succeeds all the same. "
+        "The write was rolled back.",
+        "Answer with 2xx. For 302 and 303, you can set the service's `redirects_mean_success`.",
     ),
     Hazard.OLD_MIDDLEWARE: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
-        "A web app's middleware cannot detect the hazards in its requests.",
+        "A web app's middleware cannot refuse a hazard that a request may have.",
         "Use the current raytx-web, or make your own middleware list them in `knows`.",
     ),
     Hazard.SWALLOWED_REFUSAL: HazardEntry(
-        Severity.ERROR,
         HazardScope.SERVICE,
         "A MySQL routine catches the error with which XA refuses a statement, such as `ROLLBACK`, "
         "and continues without it. A [matching `START TRANSACTION` and `COMMIT`]"
@@ -168,81 +145,67 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         "Use `SAVEPOINT` and `ROLLBACK TO`, and `WITH` instead of a temporary table.",
     ),
     Hazard.WRITE_IN_GET: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
-        "A `GET` or `HEAD` request writes, and raytx discards the write.",
-        "If the flow relies on that write, use a `POST`.",
+        "A `GET` or `HEAD` request writes, and raytx would discard the write.",
+        "Use a `POST`. Allow this if the write may be lost, like that of a `last_seen` column.",
     ),
     Hazard.UNUSED_DATABASE: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "With `stays_open`, a writing request uses no database, so an abort cannot undo it.",
         "Send that request after the commit.",
     ),
     Hazard.MISSED_WORK: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "A request reads a table that an earlier request's deferred trigger or callback changes "
-        "only when the flow commits.",
+        "only when the flow commits. A callback's changes show only then, in `raytx status`.",
         "Do that work in the request, or read the table after the commit.",
     ),
     Hazard.UNSTABLE_KEY: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "A call's idempotency key is missing, changes between tries, or is shared by two orders.",
         "Send `call.idempotency_key`.",
     ),
     Hazard.SWALLOWED_ERROR: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "A handler takes a lost answer for a decline, or ignores a failed capture or void.",
         "Let the client's exception escape.",
     ),
     Hazard.UNAWAITED_CALL: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "An `async def` handler does not await a call, which therefore never happens.",
         "Write `await`.",
     ),
     Hazard.UNCAPTURED_HOLD: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
-        "A commit leaves its hold open. Unless that is allowed, it also fails a simulated run.",
+        "A commit leaves its hold open.",
         "Capture in the commit. If a later flow captures, write `commit_x = None`.",
     ),
     Hazard.UNRELEASED_HOLD: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "A rollback leaves its hold open. A simulated run fails even if that is allowed.",
         "Await the void, also when `result` is None.",
     ),
     Hazard.PARTIAL_UNDO: HazardEntry(
-        Severity.WARNING,
         HazardScope.FLOW,
         "An `undo` changes nothing at a service that its `do` has changed.",
         "Add a step that reverses the change.",
     ),
     Hazard.OVERWRITING_UNDO: HazardEntry(
-        Severity.WARNING,
         HazardScope.FLOW,
         "An `undo` writes an old value back over another order's change.",
         "Reverse only the order's own change.",
     ),
     Hazard.UNLOCKED_READ: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "A flow reads rows without a lock and then writes, so two at once can lose an update.",
         "Use `FOR UPDATE`, a single statement, or `SERIALIZABLE`.",
     ),
     Hazard.UNREVERSED_STEP: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
-        "A direct step's rollback changes nothing, or moves a number the same way as its step. "
-        "Unless that is allowed, it fails the test even without `--strict`.",
+        "A direct step's rollback changes nothing, or moves a number the same way as its step.",
         "Reverse the step's change. Allow this if the number only counts writes.",
     ),
     Hazard.FAILING_HANDLER: HazardEntry(
-        Severity.WARNING,
         HazardScope.SERVICE,
         "A handler, a step or an undo raises an error for every example, as for a `NOT NULL` "
         "column. A violated foreign key or unique constraint does not count.",
@@ -251,6 +214,8 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
 }
 # Only a web app's middleware can refuse these.
 OF_MIDDLEWARE: Final = (Hazard.DROPPED_WRITE, Hazard.SKIPPED_MIDDLEWARE, Hazard.STALE_READ)
+# It is upgraded before raytx, so it refuses these further ones only if an envelope asks it to.
+ON_REQUEST: Final = (Hazard.WRITE_IN_GET, Hazard.UNUSED_DATABASE, Hazard.MISSED_WORK)
 
 _IN_ALLOW: Final = "to the App's `allow`]"
 # A middleware is deployed separately, and may add a remark after the name.
@@ -270,10 +235,7 @@ class HazardRules:
         return cls(allowed, owner)
 
     def refuses(self, hazard: Hazard) -> bool:
-        return HAZARDS[hazard].severity is Severity.ERROR and hazard not in self.allowed
-
-    def warns_of(self, hazard: Hazard) -> bool:
-        return HAZARDS[hazard].severity is Severity.WARNING and hazard not in self.allowed
+        return hazard not in self.allowed
 
     def how_to_allow(self, hazard: Hazard, condition: str = "this is intended") -> str:
         """Return the end of a refusal's message."""
@@ -288,7 +250,7 @@ DEFAULT_RULES: Final = HazardRules()
 
 
 def tagged(hazard: Hazard, text: str) -> str:
-    """Return a warning that ends with the hazard's name."""
+    """Name the hazard in a text that cannot fail a step, but fails a test."""
     return f"{text} [{hazard}]"
 
 

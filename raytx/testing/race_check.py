@@ -43,7 +43,7 @@ def with_races(
         name
         for name, harness in harnesses.items()
         if name not in app.web_services
-        and rules_of(app, name).warns_of(Hazard.UNLOCKED_READ)
+        and rules_of(app, name).refuses(Hazard.UNLOCKED_READ)
         and any(map(is_unlocked_read, harness.statements))
     }
     racing = [name for name in flows if readers & services_of(app, app.saga(name))]
@@ -56,7 +56,7 @@ def with_races(
             found += [
                 unchecked(name, "concurrent examples", describe_failure(error)) for name in readers
             ]
-    return [with_warnings(one, found, rules_of(app, one.service), strict=False) for one in reports]
+    return [with_warnings(one, found, rules_of(app, one.service)) for one in reports]
 
 
 def _suspicions(

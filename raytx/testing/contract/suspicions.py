@@ -1,4 +1,4 @@
-"""Likely mistakes that correct apps can resemble. They are warnings unless the check is strict."""
+"""The hazards that only a test can find. Each fails the test, unless the app allows it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Suspicion(NamedTuple):
 
 
 def unchecked(service: str, subject: str, why: str) -> Suspicion:
-    """A check that can only warn must not fail the test when it cannot finish."""
+    """A search for hazards that cannot finish has found none, and leaves a note."""
     return Suspicion(
         service, hazard=None, place="", text=f"{subject} were not checked completely: {why}"
     )
@@ -33,7 +33,7 @@ def placed(place: str, text: str) -> str:
 
 
 def with_warnings(
-    report: ContractReport, suspicions: Iterable[Suspicion], rules: HazardRules, *, strict: bool
+    report: ContractReport, suspicions: Iterable[Suspicion], rules: HazardRules
 ) -> ContractReport:
     """Add the first suspicion of each hazard and line."""
     texts: dict[tuple[Hazard | None, str], str] = {}
@@ -43,11 +43,14 @@ def with_warnings(
             continue
         if hazard is None:
             texts[None, text] = text
-        elif rules.warns_of(hazard):
+        elif rules.refuses(hazard):
             # Each failing handler has one suspicion, whose text includes its line.
             subject = text if hazard is Hazard.FAILING_HANDLER else place
             texts.setdefault((hazard, subject), tagged(hazard, placed(place, text)))
-    report = replace(report, notes=(*texts.values(), *report.notes))
+    return replace(report, notes=(*texts.values(), *report.notes))
+
+
+def with_warnings_as_findings(report: ContractReport) -> ContractReport:
     findings = (
         Finding(
             Rule.NO_WARNINGS,
@@ -60,4 +63,10 @@ def with_warnings(
         )
         for text in report.warnings
     )
-    return replace(report, findings=(*findings, *report.findings)) if strict else report
+    return replace(report, findings=(*findings, *report.findings))
+
+
+def with_warnings_apart(report: ContractReport) -> ContractReport:
+    """`raytx test` lists them separately, because its later runs can refute one."""
+    findings = (one for one in report.findings if one.rule is not Rule.NO_WARNINGS)
+    return replace(report, findings=tuple(findings))

@@ -1,4 +1,4 @@
-"""Every hazard of the table is an error or a warning, until `allow` names it."""
+"""Every hazard of the table is an error, until `allow` names it."""
 
 import pytest
 
@@ -6,42 +6,24 @@ from raytx import App
 from raytx.hazards.rules import DEFAULT_RULES, HAZARDS, Hazard, HazardRules, hazard_in, tagged
 from raytx.orchestrator.application.app import rules_of
 
-ERRORS = {
-    "caught_mistake",
-    "returned_refusal",
-    "unread_refusal",
-    "unstored_change",
-    "ignored_setting",
-    "outside_write",
-    "dropped_write",
-    "stale_read",
-    "late_lock",
-    "ended_setting",
-    "skipped_middleware",
-    "idempotency_key",
-    "caught_redirect",
-    "old_middleware",
-    "swallowed_refusal",
-}
 every_hazard = pytest.mark.parametrize("hazard", Hazard)
 
 
 def test_the_table_has_every_hazard():
-    assert set(HAZARDS) == set(Hazard) > ERRORS
+    assert set(HAZARDS) == set(Hazard)
 
 
 @every_hazard
-def test_an_app_refuses_the_errors_by_default(hazard):
+def test_an_app_refuses_every_hazard_by_default(hazard):
     for rules in (DEFAULT_RULES, rules_of(App([], []), "east")):
-        assert rules.refuses(hazard) is (hazard in ERRORS)
-        assert rules.warns_of(hazard) is (hazard not in ERRORS)
+        assert rules.refuses(hazard)
 
 
 @every_hazard
 @pytest.mark.parametrize("prefix", ["", "east."])
 def test_allow_silences_only_the_hazard_that_it_names(hazard, prefix):
     rules = HazardRules.of([f"{prefix}{hazard}"], "east")
-    assert [one for one in Hazard if not (rules.refuses(one) or rules.warns_of(one))] == [hazard]
+    assert [one for one in Hazard if not rules.refuses(one)] == [hazard]
 
 
 @every_hazard

@@ -87,7 +87,7 @@ class HandlerErrors:
     def remark_on(self, operation: str, rules: HazardRules, where: str) -> str:
         """Describe an operation that has accepted nothing. `where` is the place of seed rows."""
         error = self._errors.get(joined_name(operation))
-        if error and not error.is_of_key and rules.warns_of(Hazard.FAILING_HANDLER):
+        if error and not error.is_of_key and rules.refuses(Hazard.FAILING_HANDLER):
             return always_raises(handler_name(operation), error.failure.message, where)
         raised = f". It raised {error.failure.message}" if error else ""
         return (

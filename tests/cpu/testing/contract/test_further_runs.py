@@ -143,7 +143,7 @@ def reports_of(*examples, careless="", events=(), options=None, **started):
 
 
 def problems_in(reports):
-    return [str(one) for report in reports.values() for one in (*report.findings, *report.warnings)]
+    return [str(one) for report in reports.values() for one in report.findings]
 
 
 @pytest.fixture(autouse=True)

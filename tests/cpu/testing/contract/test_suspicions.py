@@ -1,4 +1,4 @@
-"""The contract check warns of costly mistakes with providers and undos, and of no correct code."""
+"""The contract check finds costly mistakes with providers and undos, and none in correct code."""
 
 import asyncio
 import sys
@@ -6,6 +6,7 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 
 import httpx2
 import pytest
@@ -13,7 +14,19 @@ from prometheus_client import Histogram
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from raytx import App, Call, Flow, NotYet, Refused, SerializableService, Service, State, Subflow, Tx
+from raytx import (
+    App,
+    Call,
+    DefiniteError,
+    Flow,
+    NotYet,
+    Refused,
+    SerializableService,
+    Service,
+    State,
+    Subflow,
+    Tx,
+)
 from raytx.cli.main import cli
 from raytx.hazards.rules import hazard_in
 from raytx.testing import check_app, check_service, given, provider_books
@@ -87,7 +100,7 @@ def app_of(service, step="deposits.take", **options):
 
 
 def hazards_of(*reports):
-    assert all(report.ok for report in reports), reports
+    assert all([one.told for one in report.findings] == [*report.warnings] for report in reports)
     assert "not checked completely" not in str([report.notes for report in reports])
     warnings = [text for report in reports for text in report.warnings]
     assert all("test_suspicions.py, line " in text.partition(": ")[0] for text in warnings)
@@ -172,9 +185,9 @@ def test_a_handler_that_never_recovers_from_a_failed_call_gets_a_note(monkeypatc
 
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("allow", [[], ["deposits.unstable_key"]])
-def test_a_warning_fails_only_a_strict_test_that_does_not_allow_it(monkeypatch, strict, allow):
+def test_a_hazard_fails_every_test_that_does_not_allow_it(monkeypatch, strict, allow):
     service = deposits(hold=sending(lambda _: ""))
-    passes = bool(allow) or not strict
+    passes = bool(allow)
     app = app_of(service, allow=allow)
     requests = {"take": [Stay(guest="a")]}
     assert check_service(service, requests, cases=0, allow=allow, strict=strict).ok is passes
@@ -283,7 +296,7 @@ def test_a_metric_may_read_the_clock_but_the_code_that_it_times_may_not(read, is
 
 
 @pytest.mark.parametrize(
-    ("value", "words"), [(None, "set `keys_kept_ms`"), ("a day", "is ignored"), (60_000, "")]
+    ("value", "words"), [(None, "set `keys_kept_ms`"), (timedelta(days=1), ""), (60_000, "")]
 )
 def test_a_provider_without_a_time_for_its_keys_gets_a_note_that_fails_nothing(value, words):
     service = deposits()
@@ -292,3 +305,11 @@ def test_a_provider_without_a_time_for_its_keys_gets_a_note_that_fails_nothing(v
     assert hazards_of(*reports) == ""
     notes = [note for report in reports for note in report.notes if "keys_kept_ms" in note]
     assert [words in note for note in notes] == ([True] if words else [])
+
+
+@pytest.mark.parametrize("value", ["a day", 0, -1, True, timedelta(0), float("nan")])
+def test_an_unusable_time_for_keys_fails_the_app(value):
+    service = deposits()
+    service.keys_kept_ms = value
+    with pytest.raises(DefiniteError, match="`keys_kept_ms` is ignored"):
+        app_of(service)
