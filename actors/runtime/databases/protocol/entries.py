@@ -37,6 +37,16 @@ _DECISION = "(decision)"
 _RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
 
 
+class LineName(NamedTuple):
+    """The facts that the losers in one of the `RerunLines` have in common."""
+
+    kind: str
+    cause: FailureCause
+    slow_row: str
+    # Whether the lost run had called a provider, so that another loss may repeat the call.
+    has_called: bool
+
+
 class OwnCall(Protocol):
     """A call of a direct step or of a query step, which runs the jobs of its entry itself."""
 
@@ -74,7 +84,9 @@ class SqlEntry:
     lost_runs: int = 0
     has_lost: bool = False
     # The line in which such a rerun is waiting; see `rerun_lines`.
-    line: tuple[str, FailureCause] | None = None
+    line: LineName | None = None
+    # A name for the row for which the flow competes, if that row changes hands slowly.
+    slow_row: str = ""
     # How many processes have died during one of the flow's steps that has yet to answer.
     crashes: int = 0
     # The latest message at each position, and the answers to the first positions.

@@ -7,7 +7,8 @@ knows which rows they need. Each of them then costs at most one lost run: its ow
 rerun which it has overtaken.
 
 A line may have flows for several rows. Two reruns that overlap and both succeed prove that, and the
-line then lets more of them run at once.
+line then lets more of them run at once. A row that changes hands slowly gets a line of its own, so
+that its losers do not delay those of other rows.
 """
 
 from __future__ import annotations
@@ -17,21 +18,33 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
-from raytx.actors.runtime.databases.protocol.entries import SqlEntry
+from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
+from raytx.actors.runtime.databases.protocol.entries import LineName, SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 
 # A rerun that has taken this long keeps nobody waiting, because its call may hang.
 TURN_MS_MAX: Final = 5_000
+# A row counts as slow if somebody waits for a holder that has been running for this long.
+SLOW_MS: Final = 100
 # After this many successes, a line tries two reruns at once. On one row, that costs a run.
 PROBE_AFTER: Final = 8
 # How many losers are remembered. A flow that aborts meanwhile never comes back.
 LOSERS_MAX: Final = 10_000
 
+_Heap = list[tuple[tuple[int, str, str], int, SqlEntry]]
+
+
+def note_wait(waiter: SqlEntry, holder: SqlEntry, now_ms: int) -> None:
+    """Name a slow row after its first holder. The name passes on to all who compete for it."""
+    if now_ms - holder.lane_ms >= SLOW_MS:
+        holder.slow_row = holder.slow_row or waiter.slow_row or holder.transaction
+        waiter.slow_row = holder.slow_row
+
 
 class _Loss(NamedTuple):
     """A flow's latest conflict. `runs` is the number of runs that it has lost in a row."""
 
-    cause: FailureCause
+    line: LineName
     runs: int
 
 
@@ -43,25 +56,44 @@ class _Turn(NamedTuple):
 
 @dataclass(eq=False)
 class _Line:
-    # Flows with a caller come first, and then the oldest.
-    waiting: list[tuple[bool, tuple[int, str, str], int, SqlEntry]] = field(default_factory=list)
+    turn_ms_max: int
+    with_caller: _Heap = field(default_factory=list)
+    without_caller: _Heap = field(default_factory=list)
     turns: dict[SqlEntry, _Turn] = field(default_factory=dict)
     width: int = 1
     wins: int = 0
+    taken: int = 0
+
+    @property
+    def waiting(self) -> int:
+        return len(self.with_caller) + len(self.without_caller)
+
+    def add(self, entry: SqlEntry) -> None:
+        heap = self.without_caller if entry.has_no_caller else self.with_caller
+        heappush(heap, (entry.age, entry.ticket, entry))
+
+    def take(self) -> SqlEntry:
+        """Remove the oldest flow with a caller, but leave the others one in `SHARE` turns."""
+        self.taken += 1
+        is_due = self.taken % SHARE == 0 or not self.with_caller
+        heap = self.without_caller if is_due and self.without_caller else self.with_caller
+        *_, entry = heappop(heap)
+        return entry
 
     def note_win(self, turn: _Turn) -> None:
         has_overlapped = turn.wins_before < self.wins
         self.wins += 1
         is_probe = self.width == 1 and self.wins % PROBE_AFTER == 0
-        if len(self.waiting) > self.width and (has_overlapped or is_probe):
+        if self.waiting > self.width and (has_overlapped or is_probe):
             self.width += 1
 
     def recent(self, now_ms: int) -> list[SqlEntry]:
-        return [entry for entry, turn in self.turns.items() if now_ms - turn.since_ms < TURN_MS_MAX]
+        after_ms = now_ms - self.turn_ms_max
+        return [entry for entry, turn in self.turns.items() if turn.since_ms > after_ms]
 
 
 class RerunLines:
-    """There is a line for each first operation and each cause.
+    """There is a line for each first operation, each cause and each slow row.
 
     Losers of a popular row thus never delay a flow that PostgreSQL has cancelled as a precaution.
     `running` is a live view of the entries that have lanes.
@@ -71,10 +103,13 @@ class RerunLines:
         self._running = running
         self._is_live = is_live
         self._losses: dict[str, _Loss] = {}
-        self._lines: dict[tuple[str, FailureCause], _Line] = {}
+        self._lines: dict[LineName, _Line] = {}
 
     def note_loss(self, entry: SqlEntry, cause: FailureCause) -> None:
-        self._losses[entry.transaction] = _Loss(cause, entry.lost_runs + 1)
+        work = entry.next_message
+        has_called = work is not None and work.command.has_called
+        name = LineName(entry.kind, cause, entry.slow_row, has_called)
+        self._losses[entry.transaction] = _Loss(name, entry.lost_runs + 1)
         if len(self._losses) > LOSERS_MAX:
             del self._losses[next(iter(self._losses))]
         entry.has_lost = True
@@ -91,9 +126,9 @@ class RerunLines:
         if loss is None or entry.lost_runs:
             return False
         entry.lost_runs = loss.runs
-        entry.line = entry.kind, loss.cause
-        line = self._lines.setdefault(entry.line, _Line())
-        heappush(line.waiting, (entry.has_no_caller, entry.age, entry.ticket, entry))
+        entry.line = loss.line
+        entry.slow_row = loss.line.slow_row
+        self._lines.setdefault(loss.line, _Line(_turn_ms_max(loss.line))).add(entry)
         return True
 
     def due(self, now_ms: int) -> Iterator[SqlEntry]:
@@ -102,7 +137,7 @@ class RerunLines:
             for entry in [entry for entry in line.turns if self._has_ended(entry)]:
                 self._end_turn(line, entry)
             while line.waiting and len(line.recent(now_ms)) < line.width:
-                *_, entry = heappop(line.waiting)
+                entry = line.take()
                 entry.line = None
                 if self._is_live(entry):
                     line.turns[entry] = _Turn(now_ms, line.wins)
@@ -127,3 +162,8 @@ class RerunLines:
     def _has_ended(self, entry: SqlEntry) -> bool:
         """A dropped entry keeps its rows until its lane has rolled back or committed."""
         return not self._is_live(entry) and entry not in self._running
+
+
+def _turn_ms_max(name: LineName) -> int:
+    """Wait long for a rerun only if the next one needs its row, or may repeat a call by losing."""
+    return TURN_MS_MAX if name.slow_row or name.has_called else STUCK_MS

@@ -14,6 +14,7 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import Blocker, ExecutionId, Failure, Waits
+from raytx.actors.runtime.databases.protocol.rerun_lines import note_wait
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, Handled, Work
 from raytx.orchestrator.core.policy.locks import STANDSTILL_MS
@@ -239,6 +240,8 @@ class Sweeper:
             ahead = list(_blockers(entry.ticket, waits))
             root = next((blocker for blocker in ahead if blocker not in waits), ahead[0])
             key = A_WORKER if ahead[0] == A_WORKER else A_ROW
+            if key == A_ROW and root in owners:
+                note_wait(entry, owners[root], core.now_ms)
             with_workers = waits.get(A_WORKER, ()) if key == A_WORKER else ()
             any_of = _names_behind(owners.get(one, one) for one in with_workers)
             lock = LockWait(key, _name_of(owners.get(root, root)), any_of if with_workers else ())

@@ -1,8 +1,11 @@
 """The losers of serialization conflicts run again one after another."""
 
+import pytest
+
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
 from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause
-from raytx.actors.runtime.databases.protocol.rerun_lines import PROBE_AFTER, TURN_MS_MAX
+from raytx.actors.runtime.databases.protocol.rerun_lines import PROBE_AFTER, SLOW_MS, TURN_MS_MAX
 from raytx.orchestrator.core.policy.services import LOST_RUNS_TO_ALONE, LOST_RUNS_TO_PAUSE
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import SEAL, Kind, Status
@@ -45,6 +48,19 @@ class LinesRig(DatabaseCoreRig):
             self.run(txn, **more)
         return self
 
+    def lose_to(self, holder, waiters, after_ms):
+        """The waiters have been waiting for the holder's row when the holder commits."""
+        for txn in waiters:
+            self.run(txn)
+        self.tick(after_ms)
+        tickets = {txn: entry.ticket for txn, entry in self.core.entries.items()}
+        self.answer(jobs.FindWaits, {tickets[txn]: [tickets[holder]] for txn in waiters})
+        self.commit(holder)
+        for txn in waiters:
+            self.lose(txn)
+        for txn in waiters:
+            self.run(txn)
+
     def _answer_for(self, txn, began):
         lane = self.core.entries[txn].lane
         found = next(one for one in self.pending if one[0] == lane)
@@ -74,12 +90,46 @@ def test_a_caller_goes_before_older_background_work():
     assert rig.running == [THIRD]
 
 
-def test_a_rerun_that_hangs_keeps_the_others_waiting_only_for_a_while():
-    rig = LinesRig().with_losers([FIRST, SECOND])
-    rig.free_lanes(TURN_MS_MAX - 1)
+def test_callers_leave_background_work_a_share_of_the_turns():
+    callers = FLOWS[1 : 2 * SHARE]
+    rig = LinesRig().with_losers(callers).with_losers([FIRST], has_no_caller=True)
+    for txn in callers[: SHARE - 1]:
+        rig.commit(txn)
+    assert rig.running == [FIRST]
+
+
+@pytest.mark.parametrize(("has_called", "turn_ms"), [(False, STUCK_MS), (True, TURN_MS_MAX)])
+def test_a_rerun_that_hangs_keeps_the_others_waiting_only_for_a_while(has_called, turn_ms):
+    rig = LinesRig().with_losers([FIRST, SECOND], has_called=has_called)
+    rig.free_lanes(turn_ms - 1)
     assert rig.running == [FIRST]
     rig.free_lanes(1)
     assert rig.running == [FIRST, SECOND]
+
+
+def test_the_losers_of_a_slow_row_delay_only_each_other():
+    rig = LinesRig()
+    rig.run(FIRST)
+    rig.lose_to(FIRST, [SECOND, THIRD], SLOW_MS)
+    rig.free_lanes(STUCK_MS)
+    rig.with_losers([NEW])
+    assert rig.running == [SECOND, NEW]
+
+
+def test_a_slow_row_keeps_its_line_when_it_changes_hands():
+    rig = LinesRig()
+    rig.run(FIRST)
+    rig.lose_to(FIRST, [SECOND, THIRD], SLOW_MS)
+    rig.lose_to(SECOND, [NEW], SLOW_MS)
+    assert rig.running == [THIRD]
+
+
+def test_the_losers_of_a_quick_row_share_a_line():
+    rig = LinesRig()
+    rig.run(FIRST)
+    rig.lose_to(FIRST, [SECOND], SLOW_MS - 1)
+    rig.with_losers([NEW])
+    assert rig.running == [SECOND]
 
 
 def test_a_flow_that_aborts_in_the_line_or_in_its_turn_is_passed():
