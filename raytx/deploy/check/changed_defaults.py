@@ -30,10 +30,18 @@ def terms_of(app: App) -> dict[str, DatabaseTerms]:
 
 def changed_defaults(before: Definitions, new: Definitions) -> Iterator[Obstacle]:
     for name, terms in (new.database_terms or {}).items():
-        if before.database_terms is None and name in before.databases:
+        former = name if name in before.databases else _former_name(before, new, name)
+        if before.database_terms is None and former:
             yield from _unknown_before(name, terms)
-        elif old := (before.database_terms or {}).get(name):
+        elif old := (before.database_terms or {}).get(former):
             yield from _changed(name, old, terms)
+
+
+def _former_name(before: Definitions, new: Definitions, name: str) -> str:
+    """A new service counts as renamed if the same deploy removes another one of its database."""
+    address = new.databases[name]
+    removed = (one for one in before.databases if one not in new.databases)
+    return next((one for one in removed if address and before.databases[one] == address), "")
 
 
 def _unknown_before(name: str, terms: DatabaseTerms) -> Iterator[Obstacle]:

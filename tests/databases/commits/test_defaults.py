@@ -183,13 +183,17 @@ def deploy(data, *databases):
     connect(data, app=app_of(*databases), in_process=True).close()
 
 
-def test_data_without_recorded_terms_needs_both_attributes(url, tmp_path):
-    deploy(tmp_path, Purses(url))
-    place = place_at(tmp_path)
+def forget_terms(data):
+    place = place_at(data)
     record = place.record()
     place.write_record(
         replace(record, definitions=replace(record.definitions, database_terms=None))
     )
+
+
+def test_data_without_recorded_terms_needs_both_attributes(url, tmp_path):
+    deploy(tmp_path, Purses(url))
+    forget_terms(tmp_path)
     with pytest.raises(DefiniteError, match=r"(?s)transaction_isolation.*commits_last = False"):
         deploy(tmp_path, Purses(url))
     with pytest.raises(DefiniteError, match="must say how it commits"):
@@ -207,3 +211,18 @@ def test_a_deploy_changes_neither_level_nor_protocol_through_a_default(server, t
     with pytest.raises(DefiniteError, match="'purses' would begin to use prepared transactions"):
         deploy(tmp_path, Purses(url), Purses(other, name="more"))
     deploy(tmp_path, Purses(url, commits_last=True), Purses(other, name="more"))
+
+
+@pytest.mark.parametrize("has_terms", [True, False])
+def test_a_renamed_service_does_not_change_its_level_through_a_default(url, tmp_path, has_terms):
+    deploy(tmp_path, Purses(url, **READ_COMMITTED))
+    if not has_terms:
+        forget_terms(tmp_path)
+    with pytest.raises(DefiniteError, match=r"'wallets'.*SERIALIZABLE"):
+        deploy(tmp_path, Purses(url, name="wallets"))
+    deploy(tmp_path, Purses(url, name="wallets", commits_last=True, **READ_COMMITTED))
+
+
+def test_a_service_for_another_database_gets_the_defaults(default_server, url, tmp_path):
+    deploy(tmp_path, Purses(url, **READ_COMMITTED))
+    deploy(tmp_path, Purses(new_database(default_server, TABLES), name="wallets"))
