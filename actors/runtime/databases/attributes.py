@@ -15,6 +15,8 @@ from raytx.lending.savepoints.own_sql import ISOLATION_LEVELS
 
 QUERIES_MAX: Final = 4
 WORKERS_MAX: Final = 64
+# At these levels, all steps of a flow read from the snapshot that the first one has taken.
+SNAPSHOT_LEVELS: Final = ("repeatable read", "serializable")
 
 
 def has_engine(service: Any) -> bool:

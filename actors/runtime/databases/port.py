@@ -284,6 +284,8 @@ class SpecialCase(Enum):
     NO_ROOM = auto()
     # Another session is finishing the same vote.
     VOTE_BUSY = auto()
+    # A unique, foreign or exclusion key is violated, perhaps by a row that the snapshot lacks.
+    KEY = auto()
     # A handler has destroyed its step's savepoint.
     NO_SAVEPOINT = auto()
     # These explain a failed seal: the order has a receipt, all of `votes_max` are in use, or the

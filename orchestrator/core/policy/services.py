@@ -22,6 +22,15 @@ def refuses_after_permanent_error(command: Command) -> bool:
     return not command.may_park and command.attempt >= CONSTRAINT_ATTEMPTS
 
 
+def needs_new_snapshot(steps: int, *, is_repeated: bool) -> bool:
+    """Whether a flow runs again after a step has violated a key, instead of only that step.
+
+    If the transaction has other `steps`, a retry would keep its snapshot, and so never see the row
+    that has won the race. A flow gets only one such rerun, because that may replace a call.
+    """
+    return steps > 1 and not is_repeated
+
+
 def refuses_web_misfit(command: Command, code: str) -> bool:
     """Otherwise a flow that caught this would rerun, get other ids, and fail again without end."""
     return not command.may_park and code in _MISTAKES and command.operation != SEAL

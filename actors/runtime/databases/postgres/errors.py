@@ -12,6 +12,9 @@ from raytx.orchestrator.storage.postgres.connection import describe, lacks_room
 NO_SLOT: Final = "53200"
 _CAUSES: Final = {"40001": FailureCause.STALE, "40P01": FailureCause.CONFLICT}
 _CASES: Final = {
+    "23503": SpecialCase.KEY,
+    "23505": SpecialCase.KEY,
+    "23P01": SpecialCase.KEY,
     "25006": SpecialCase.READ_ONLY,
     "3B001": SpecialCase.NO_SAVEPOINT,
     "42501": SpecialCase.DENIED,
@@ -34,7 +37,9 @@ def diagnose(raised: BaseException) -> Diagnosis | None:
 def _classify(error: Error, state: str) -> tuple[FailureCause, SpecialCase | None]:
     if isinstance(error, IntegrityError):
         is_second = "raytx_receipts" in str(error)
-        return FailureCause.CONSTRAINT, SpecialCase.SECOND_RECEIPT if is_second else None
+        return FailureCause.CONSTRAINT, SpecialCase.SECOND_RECEIPT if is_second else _CASES.get(
+            state
+        )
     if lacks_room(error):
         return FailureCause.RAISED, SpecialCase.NO_ROOM
     if state == "55P03":

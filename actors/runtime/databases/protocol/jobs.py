@@ -102,6 +102,8 @@ class Failure(NamedTuple):
     message: str
     retry_after_ms: int = 0
     reason: Reason = Reason.OTHER
+    # Whether the step might succeed with a newer snapshot than that of its open transaction.
+    may_be_stale: bool = False
 
 
 def without_votes(service: str, connections_max: int) -> str:

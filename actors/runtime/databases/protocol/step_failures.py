@@ -19,8 +19,8 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import A_ROW, BUILT_IN, SEAL, Command, LockWait, Status
 
-# How many flows are remembered whose open transaction a web app has ended.
-EXPIRED_MAX: Final = 1_000
+# How many flows are remembered that have had the one rerun which a kind of failure allows.
+REMEMBERED_MAX: Final = 1_000
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
 
@@ -51,12 +51,15 @@ def with_holder(failure: Failure, lock: LockWait | None) -> Failure:
 class StepFailures:
     def __init__(self, core: FailingCore) -> None:
         self._core = core
-        self._expired: deque[str] = deque(maxlen=EXPIRED_MAX)
+        self._expired: deque[str] = deque(maxlen=REMEMBERED_MAX)
+        self._renewed: deque[str] = deque(maxlen=REMEMBERED_MAX)
 
     def handle(self, entry: SqlEntry, failure: Failure) -> None:
         if failure.cause is FailureCause.EXPIRED:
             failure = self._after_expiry(entry, failure)
-        (cause, code, message, retry_after_ms, reason) = failure
+        elif failure.may_be_stale:
+            failure = self._after_key_violation(entry, failure)
+        (cause, code, message, retry_after_ms, reason, _) = failure
         work = entry.messages[len(entry.answers)]
         command = work.command
         is_seal = work.command.operation == SEAL
@@ -94,6 +97,13 @@ class StepFailures:
             return Failure(FailureCause.MISFIT, ErrorCode.TIMEOUT, failure.message)
         self._expired.append(entry.transaction)
         return failure._replace(cause=FailureCause.CONFLICT)
+
+    def _after_key_violation(self, entry: SqlEntry, failure: Failure) -> Failure:
+        is_repeated = entry.transaction in self._renewed
+        if not rules.needs_new_snapshot(len(entry.messages), is_repeated=is_repeated):
+            return failure
+        self._renewed.append(entry.transaction)
+        return Failure(FailureCause.CONFLICT, code="", message=failure.message)
 
     def _is_answer(self, failure: Failure, command: Command) -> bool:
         """Whether a failure refuses its step like a handler, so that the execution goes on."""

@@ -1,0 +1,107 @@
+"""At SERIALIZABLE, a lost race costs an order a rerun, and nothing else."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from psycopg import Connection
+from psycopg.errors import UniqueViolation
+from pydantic import BaseModel
+
+from databases.dialects import new_database, sql
+from polling import WAIT_S
+from raytx import App, DatabaseService, Flow, Tx, connect
+
+TABLES = """
+CREATE TABLE visits (number serial);
+CREATE TABLE tags (name text PRIMARY KEY CHECK (name <> ''));
+CREATE TABLE uses (tag text REFERENCES tags)"""
+ADD_TAG = "INSERT INTO tags VALUES ('new') ON CONFLICT DO NOTHING"
+FIND_TAG = "SELECT name FROM tags WHERE name = 'new'"
+
+
+class Nothing(BaseModel):
+    pass
+
+
+class Tags(DatabaseService):
+    name = "tags"
+
+    def __init__(self, url, tag, **attributes):
+        vars(self).update(attributes)
+        self.visits = 0
+        self.other_program = lambda: None
+        self._tag = tag
+        super().__init__(url)
+
+    def transact_visit(self, db: Connection, request: Nothing) -> None:
+        self.visits += 1
+        db.execute("INSERT INTO visits DEFAULT VALUES")
+        self.other_program()
+
+    def transact_tag(self, db: Connection, request: Nothing) -> None:
+        self._tag(db)
+
+
+def look_first(db):
+    if not db.execute(FIND_TAG).fetchone():
+        db.execute("INSERT INTO tags VALUES ('new')")
+
+
+def insert_first(db):
+    try:
+        with db.transaction():
+            db.execute("INSERT INTO tags VALUES ('new')")
+    except UniqueViolation:
+        (_,) = db.execute(FIND_TAG).fetchone()
+
+
+def refer(db):
+    db.execute("INSERT INTO uses VALUES ('new')")
+
+
+def repeat_key(db):
+    db.execute("INSERT INTO tags VALUES ('twin'), ('twin')")
+
+
+def violate_check(db):
+    db.execute("INSERT INTO tags VALUES ('')")
+
+
+async def visit_and_tag(tx: Tx, request: Nothing) -> None:
+    await tx.step("tags.visit", request)
+    await tx.step("tags.tag", request)
+
+
+def app_of(tags):
+    return App(flows=[Flow(name="tag", input=Nothing, run=visit_and_tag, services=[tags])])
+
+
+def outcome_of(tags, url, data):
+    """Place an order, while another program adds the tag between the order's two steps."""
+    with ThreadPoolExecutor(1) as other, connect(data, app=app_of(tags), in_process=True) as client:
+        # A thread that a handler starts would belong to its step.
+        other.submit(int).result()
+        tags.other_program = lambda: other.submit(sql, url, ADD_TAG).result()
+        return client.submit("tag", Nothing()).outcome(WAIT_S)
+
+
+@pytest.mark.parametrize("tag", [look_first, insert_first, refer])
+def test_a_key_that_is_newer_than_the_snapshot_aborts_no_order(server, tmp_path, tag):
+    url = new_database(server, TABLES)
+    assert outcome_of(Tags(url, tag), url, tmp_path).code == ""
+    assert sql(url, "SELECT count(*) FROM visits") == 1
+
+
+@pytest.mark.parametrize(
+    ("tag", "level", "visits"),
+    [
+        (repeat_key, "SERIALIZABLE", 2),
+        (repeat_key, "READ COMMITTED", 1),
+        (violate_check, "SERIALIZABLE", 1),
+    ],
+)
+def test_a_lasting_violation_costs_at_most_one_rerun(server, tmp_path, tag, level, visits):
+    url = new_database(server, TABLES)
+    tags = Tags(url, tag, transaction_isolation=level)
+    assert outcome_of(tags, url, tmp_path).code == "E_SERVICE_ERROR"
+    assert tags.visits == visits
