@@ -8,13 +8,20 @@ from psycopg.errors import UniqueViolation
 from pydantic import BaseModel
 
 from databases.dialects import new_database, sql
-from polling import WAIT_S
+from polling import WAIT_S, until
 from raytx import App, DatabaseService, Flow, Tx, connect
+from raytx.deploy.databases.open_votes import live_reports
+from raytx.lending.loan import LOAN
+from raytx.orchestrator.storage.engines import place_at
 
 TABLES = """
 CREATE TABLE visits (number serial);
 CREATE TABLE tags (name text PRIMARY KEY CHECK (name <> ''));
 CREATE TABLE uses (tag text REFERENCES tags)"""
+FAIL_FIRST_COMMIT = """
+CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE serialization_failure; END';
+CREATE CONSTRAINT TRIGGER fail AFTER INSERT ON visits INITIALLY DEFERRED
+FOR EACH ROW WHEN (new.number = 1) EXECUTE FUNCTION fail()"""
 ADD_TAG = "INSERT INTO tags VALUES ('new') ON CONFLICT DO NOTHING"
 FIND_TAG = "SELECT name FROM tags WHERE name = 'new'"
 
@@ -105,3 +112,13 @@ def test_a_lasting_violation_costs_at_most_one_rerun(server, tmp_path, tag, leve
     tags = Tags(url, tag, transaction_isolation=level)
     assert outcome_of(tags, url, tmp_path).code == "E_SERVICE_ERROR"
     assert tags.visits == visits
+
+
+def test_a_commit_that_loses_a_conflict_leaves_no_callbacks_behind(server, tmp_path):
+    url = new_database(server, f"{TABLES}; {FAIL_FIRST_COMMIT}")
+    called = []
+    tags = Tags(url, lambda _: LOAN.get().callbacks.append(lambda: called.append(tags.visits)))
+    with connect(tmp_path, app=app_of(tags), in_process=True) as client:
+        assert client.submit("tag", Nothing()).outcome(WAIT_S).committed
+        until(lambda: not live_reports(place_at(tmp_path).record())["tags"].callbacks)
+    assert called == [2]
