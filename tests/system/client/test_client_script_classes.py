@@ -80,7 +80,8 @@ def test_a_script_and_the_programs_that_import_it_share_data(tmp_path: Path, scr
     (tmp_path / script).write_text(SCRIPT)
     module = script.removesuffix(".py").replace("/", ".")
     start = [script] if module == "post" else ["-m", "post"]
-    importer = f"from {module} import *; place('a', in_process=True); place('b', in_process=True)"
+    named = f"app='{module}:app', in_process=True"
+    importer = f"from {module} import *; place('a', {named}); place('b', in_process=True)"
     again = f"place('b', in_process=True); assert sys.modules[{module!r}].app is app"
     assert run(tmp_path, *start, "place('a', app=app, in_process=True)") == ["a"]
     assert run(tmp_path, "-c", importer) == ["a", "b"]
@@ -91,7 +92,9 @@ def test_a_script_that_was_also_imported_and_its_spawned_workers(tmp_path: Path)
     (tmp_path / "post.py").write_text(SCRIPT)
     program = """
 with connect("data", app=app, in_process=True) as client:
-    worker = multiprocessing.get_context("spawn").Process(target=place, args=("a",))
+    worker = multiprocessing.get_context("spawn").Process(
+        target=place, args=("a",), kwargs={"app": "post:app"}
+    )
     worker.start()
     worker.join()
     del sys.modules["post"]
@@ -105,10 +108,8 @@ with connect("data", app=app, in_process=True) as client:
 @pytest.mark.on_ray
 def test_a_script_on_ray_gets_its_own_classes(tmp_path: Path) -> None:
     (tmp_path / "post.py").write_text(SCRIPT)
-    assert run(tmp_path, "post.py", "place('a', app=app, in_process=True); place('b')") == [
-        "a",
-        "b",
-    ]
+    program = "place('a', app=app, in_process=True); place('b', app='post:app')"
+    assert run(tmp_path, "post.py", program) == ["a", "b"]
 
 
 @pytest.mark.slow

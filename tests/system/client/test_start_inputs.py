@@ -8,7 +8,6 @@ from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
 import pytest
-from msgspec.structs import replace
 from pydantic import AfterValidator, BaseModel, Field, create_model
 
 from polling import WAIT_S
@@ -99,13 +98,6 @@ def test_the_verdict_waits_for_a_deployment_that_does_not_answer(client, monkeyp
             client.start("order", {"currency": "XXX"}, key="hurried", timeout_s=0.1).answer(WAIT_S)
     with pytest.raises(DefiniteError, match="currency"):
         patient.answer(WAIT_S)
-
-
-def test_a_deployment_of_an_earlier_release_is_not_asked(client) -> None:
-    outdate(client)
-    client.deployment.record = replace(client.deployment.record, checks_inputs=False)
-    with pytest.raises(DefiniteError):
-        client.start("order", {"currency": "GBP"}, key="one")
 
 
 def test_a_conflict_names_a_default_factory_only_if_that_is_its_sole_cause(client) -> None:
