@@ -5,6 +5,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
+import psycopg
 import pytest
 from msgspec.structs import replace
 from psycopg import Connection
@@ -25,6 +26,8 @@ from raytx import (
     Tx,
     connect,
 )
+from raytx.actors.runtime.databases.port import SpecialCase
+from raytx.actors.runtime.databases.postgres.errors import diagnose
 from raytx.orchestrator.application.app import needs_votes
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing import with_fakes
@@ -226,3 +229,26 @@ def test_a_renamed_service_does_not_change_its_level_through_a_default(url, tmp_
 def test_a_service_for_another_database_gets_the_defaults(default_server, url, tmp_path):
     deploy(tmp_path, Purses(url, **READ_COMMITTED))
     deploy(tmp_path, Purses(new_database(default_server, TABLES), name="wallets"))
+
+
+def test_a_lack_of_predicate_locks_is_not_taken_for_one_of_prepared_transactions(
+    postgres_installed,
+):
+    def failure(*statements):
+        with psycopg.connect(url, autocommit=True) as db, pytest.raises(psycopg.Error) as raised:
+            list(map(db.execute, statements))
+        return diagnose(raised.value)
+
+    limits = {"max_prepared_transactions": "1", "max_pred_locks_per_transaction": "10"}
+    with PostgresServer(**limits, fsync="off") as server:
+        url = new_database(
+            server, TABLES + "; INSERT INTO purses SELECT generate_series(32, 9999), 0"
+        )
+        second_vote = failure(*(f"BEGIN; PREPARE TRANSACTION '{name}'" for name in "ab"))
+        with psycopg.connect(url, autocommit=True) as slow:
+            slow.execute("BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT 1")
+            read = "BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT * FROM purses WHERE id = {}; COMMIT"
+            reads = failure("SET enable_seqscan = off", *map(read.format, range(10_000)))
+    assert second_vote.case is SpecialCase.NO_SLOT
+    assert reads.case is None
+    assert "max_pred_locks_per_transaction" in reads.text

@@ -31,15 +31,21 @@ def diagnose(raised: BaseException) -> Diagnosis | None:
         return None
     cause, case = _classify(error, error.sqlstate or "")
     text = errors.text_of(error)
+    if _lacks_memory(error):
+        case = None
+        text = ". ".join(filter(None, (text, error.diag.message_hint)))
     return Diagnosis(error, cause, errors.may_pass(error), text, describe(error), case)
+
+
+def _lacks_memory(error: Error) -> bool:
+    """A full table of predicate locks has the same state as a lack of prepared transactions."""
+    return error.sqlstate == NO_SLOT and errors.source_of(error) not in (None, "MarkAsPreparing")
 
 
 def _classify(error: Error, state: str) -> tuple[FailureCause, SpecialCase | None]:
     if isinstance(error, IntegrityError):
-        is_second = "raytx_receipts" in str(error)
-        return FailureCause.CONSTRAINT, SpecialCase.SECOND_RECEIPT if is_second else _CASES.get(
-            state
-        )
+        case = SpecialCase.SECOND_RECEIPT if "raytx_receipts" in str(error) else _CASES.get(state)
+        return FailureCause.CONSTRAINT, case
     if lacks_room(error):
         return FailureCause.RAISED, SpecialCase.NO_ROOM
     if state == "55P03":
