@@ -16,6 +16,7 @@ from unittest.mock import patch
 import pymysql
 from pymysql.constants import CLIENT
 
+from raytx.actors.runtime.databases.adapters.pymysql_escapes import watch_pymysql
 from raytx.actors.runtime.databases.dialect import MYSQL, name_in_options, name_of
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
@@ -25,7 +26,6 @@ from raytx.actors.runtime.databases.mysql.options import OF_SESSION, driver_opti
 from raytx.actors.runtime.databases.mysql.statements import NOT_CODE
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
 from raytx.lending import patches
-from raytx.lending.drivers.pymysql_escapes import watch_pymysql
 from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.errors import DefiniteError, config_error

@@ -54,7 +54,7 @@ def _watch_drivers() -> None:
 
         watch_psycopg()
     with suppress(ImportError):
-        from raytx.lending.drivers.pymysql_escapes import watch_pymysql  # noqa: PLC0415 - an extra
+        from raytx.actors.runtime.databases.adapters.pymysql_escapes import watch_pymysql  # noqa: PLC0415 - an extra
 
         watch_pymysql()
 

@@ -11,10 +11,10 @@ from weakref import WeakKeyDictionary
 import pymysql
 from pymysql.constants import COMMAND
 
-from .. import patches
-from ..loan import Loan
-from ..watched_threads import guarded_loan, refuse_outside_write
-from .write_statements import WriteFinder, changes_schema, statements_in
+from raytx.lending import patches
+from raytx.lending.drivers.write_statements import WriteFinder, changes_schema, statements_in
+from raytx.lending.loan import Loan
+from raytx.lending.watched_threads import guarded_loan, refuse_outside_write
 
 _BEGINS: Final = re.compile(r"begin\b|start transaction\b|xa (?:start|begin)\b")
 _ENDS: Final = re.compile(r"commit\b|xa (?:prepare|commit)\b|lock tables?\b")
