@@ -82,15 +82,13 @@ class Steps(ExitStack):
         self._lane = DatabaseLane(self.shared)
         self._numbers = count(1)
         self._position = 0
-        self._reruns = False
         self.callback(self._lane.close)
         self._do(jobs.Survey())
         self.other = self.enter_context(on(url).transaction(url, autocommit=True))
 
     def attempt(self, work) -> jobs.Answer | jobs.Failure:
         if not self._position:
-            self._id = self._id if self._reruns else make_id(next(self._numbers), 0, 0, 0)
-            self._reruns = False
+            self._id = make_id(next(self._numbers), 0, 0, 0)
             self._do(jobs.Begin(1, self._id))
         self.service.work = work
         step = (self._id, "work", Kind.PREPARE, 1, 1, "work")

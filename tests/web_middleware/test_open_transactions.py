@@ -48,6 +48,7 @@ def call(server, url, tmp_path):
             rig.east = WebBank("east", login, f"http://127.0.0.1:{port}")
             rig.east.stays_open = True
             rig.east.secret = SECRET
+            rig.app_options = {"allow": ["east.write_in_get"]}
             return WebBanksRig.call(rig, script)
 
     return run

@@ -133,17 +133,14 @@ def test_the_contract_check_finds_a_incurable_mistake():
     assert "cannot raise Abort" in str(check_service(shelf, {"put": ["", "abort"]}))
 
 
-def test_a_flow_that_returns_a_refusal_commits_with_warnings(raytx_client, caplog):
-    assert "raise Abort" not in command(raytx_client, "status")
-    for _ in range(2):
-        assert raytx_client.submit("returns", {}).outcome().committed
-    assert caplog.text.count("raise Abort") == 1
-    assert "raise Abort" in command(raytx_client, "status")
+def test_a_flow_that_returns_a_refusal_fails(raytx_client):
+    outcome = raytx_client.submit("returns", {}).outcome()
+    assert outcome.code == "E_FLOW_FAILED"
+    assert "raise Abort" in outcome.message
     assert "raise Abort" in raytx_client.submit("returns", {"way": "raise"}).outcome().message
     flow = Flow(name="one", input=Plan, run=returns, services=[shelf], example=lambda _: Plan())
     report = check_app(App([shelf], [flow]), examples=1)[-1]
-    assert report.ok
-    assert "raise Abort" in report.notes[0]
+    assert "raise Abort" in report.findings[0].told
 
 
 def test_a_query_needs_no_request(raytx_client):
