@@ -15,6 +15,7 @@ from typer.testing import CliRunner, Result
 from built_commands import build_cli
 from integration import billing_app
 from raytx import App, Client, Settings, TransactionQuery, connect
+from raytx.orchestrator.application.app_names import portable_path
 
 
 class Billing:
@@ -34,7 +35,7 @@ class Billing:
 
     def start(self, app: App = billing_app.app, **settings: Any) -> Client:
         chosen = Settings(**settings) if settings else None
-        return connect(self.data, app=app, settings=chosen, in_process=True)
+        return connect(self.data, app=portable_path(app) or app, settings=chosen, in_process=True)
 
     def run(self, *words: object) -> Result:
         data = () if words[0] == "copy" else ("--data", self.data)

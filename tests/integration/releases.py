@@ -86,7 +86,7 @@ async def alone(tx: Tx, entry: Entry) -> int:
 
 app = App(
     services=[left, right],
-    sagas=[
+    flows=[
         Flow(name="both", input=Entry, run=both, services=[left, right]),
         Flow(name="alone", input=Entry, run=alone, services=[right]),
     ],

@@ -23,5 +23,5 @@ class Lenient(BaseModel):
 async def test_the_document_is_valid_openapi(client, model):
     if model is not None:
         sagas = [Saga(name="one", input=model, steps=shop.flows[0].steps)]
-        client.deployment.app = SimpleNamespace(sagas=sagas, services=[])
+        client.deployment.app = SimpleNamespace(flows=sagas, services=[])
     validate((await caller(client).get("/openapi.json")).json())

@@ -41,7 +41,7 @@ async def main():
         piano = charge | {"amount_minor": 900_000}
         print((await asyncio.to_thread(place, api.state.client, "charge", piano, "piano")).code)
 
-with connect("pay-data", in_process=True):
+with connect("pay-data", app="cards:app", in_process=True):
     asyncio.run(main())
 """
 SHOP = """

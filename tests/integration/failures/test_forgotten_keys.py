@@ -89,7 +89,7 @@ class ForgetfulWallet(Service):
         self.serve("perform", call, sale)
 
     async def ask_top_up(self, sale: Sale) -> None:
-        self.serve("prepare", SimpleNamespace(request_key="top-up"), sale)
+        self.serve("prepare", SimpleNamespace(idempotency_key="top-up"), sale)
 
     def prepare_top_up(self, state: State, sale: Sale, answer: None) -> None:
         pass
@@ -101,7 +101,7 @@ class ForgetfulWallet(Service):
         pass
 
     async def ask_pay_out(self, sale: Sale) -> None:
-        self.serve("perform", SimpleNamespace(request_key="pay-out"), sale)
+        self.serve("perform", SimpleNamespace(idempotency_key="pay-out"), sale)
 
     def perform_pay_out(self, state: State, sale: Sale, answer: None) -> None:
         pass

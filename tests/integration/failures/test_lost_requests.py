@@ -67,7 +67,7 @@ def test_held_flows_appear_as_parked_until_their_events_are_sent_again(billing: 
         client.submit(invoice, ANN, key="new").waiting().answer(WAIT_S)
         for filters in ({"parked": True}, {"code": "E_FAILOVER"}):
             assert keys(client, **filters) == ["ann", "bob", "cem"]
-        assert keys(client, parked=True, saga="deposit") == ["cem"]
+        assert keys(client, parked=True, flow="deposit") == ["cem"]
         assert keys(client, parked=False) == ["new"]
         assert "E_FAILOVER" in billing.run("list", "--parked").stdout
         assert billing.run("status", "--check").exit_code == 1

@@ -53,11 +53,11 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
     billing.days_ahead = 2
     with billing.start(scheduled) as client:
         until(lambda: len(keys(client, state="committed")), 4)
-        ticks = keys(client, saga="fee")
+        ticks = keys(client, flow="fee")
     billing.restore(backup)
     with billing.start(scheduled) as client:
         until(lambda: parked(client), ticks)
-        until(lambda: len(keys(client, saga="nothing", state="committed")), 2)
+        until(lambda: len(keys(client, flow="nothing", state="committed")), 2)
         assert not billing.ask("status")["healthy"]
         assert [billing.run("status", flag).exit_code for flag in ("--check", "--ready")] == [1, 0]
     with billing.start(scheduled) as client:
@@ -88,7 +88,7 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         assert client.lookup(key=ticks[1]).outcome(WAIT_S).committed
         until(lambda: billing.ask("status")["healthy"], True)
         billing.days_ahead = 3
-        until(lambda: len(keys(client, saga="fee", state="committed")), 2)
+        until(lambda: len(keys(client, flow="fee", state="committed")), 2)
         assert len(charges()) == 3
         assert parked(client) == []
     assert billing.run("audit").exit_code == 0

@@ -11,7 +11,18 @@ import httpx2
 import pytest
 from pydantic import BaseModel
 
-from raytx import App, Call, Flow, RateLimit, RetryPolicy, SerializableService, Service, State, Tx
+from raytx import (
+    App,
+    Call,
+    DefiniteError,
+    Flow,
+    RateLimit,
+    RetryPolicy,
+    SerializableService,
+    Service,
+    State,
+    Tx,
+)
 from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.actors.runtime.providers.turns import Turns
@@ -78,7 +89,7 @@ class Numbers(SerializableService):
         return state[key]
 
 
-def app_of(cards: Gateway) -> App:
+def app_of(cards: Gateway, allow=()) -> App:
     numbers = Numbers()
 
     async def buy(tx: Tx, ticket: Ticket) -> None:
@@ -111,11 +122,11 @@ def app_of(cards: Gateway) -> App:
     common = {"input": Ticket, "services": services, "example": lambda number: {"number": number}}
     runs = (buy, once, parent, woken, locking, contending, woken_contending)
     flows = [Flow(name=run.__name__, run=run, **common) for run in runs]
-    return App(services=services, flows=flows)
+    return App(services=services, flows=flows, allow=allow)
 
 
-def burst(cards: Gateway, flow: str, count: int, **options):
-    scenario = given(app_of(cards))
+def burst(cards: Gateway, flow: str, count: int, allow=(), **options):
+    scenario = given(app_of(cards, allow))
     for number in range(count):
         scenario = scenario.submitted(flow, {"number": number}, key=str(number), **options)
     return scenario
@@ -266,8 +277,11 @@ def test_a_call_that_fails_after_waiting_does_use_up_an_attempt() -> None:
 
 
 @pytest.mark.parametrize("own", [0, 0.001, "10/m", print])
-def test_an_attribute_of_the_apps_own_limits_nothing(own: object) -> None:
-    assert outcomes(burst(Gateway(own), "buy", 3, deadline_ms=2_000)) == {"COMMITTED": 3}
+def test_an_attribute_of_the_apps_own_must_be_allowed_and_limits_nothing(own: object) -> None:
+    with pytest.raises(DefiniteError, match="`rate_limit` is ignored"):
+        app_of(Gateway(own))
+    scenario = burst(Gateway(own), "buy", 3, allow=["cards.ignored_setting"], deadline_ms=2_000)
+    assert outcomes(scenario) == {"COMMITTED": 3}
 
 
 @pytest.mark.slow

@@ -10,7 +10,6 @@ import os
 import shutil
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,6 @@ import pytest
 from raytx.deploy import code_copy
 from raytx.deploy.code_copy import (
     BYTES_MAX,
-    CodeCopier,
     add_deployed_code,
     entries_of,
     read_code,
@@ -27,9 +25,8 @@ from raytx.deploy.code_copy import (
 from raytx.orchestrator.app_code.import_path import source_file_of
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from system.deploy.copied_projects import APP, deploy, lay_out
 from system.deploy.small_deployment import SmallDeployment
-
-APP = "from raytx import App\napp = App([], [])\n"
 
 # Each project has its files, import path entries, app, and the expression that an actor evaluates.
 PROJECTS = {
@@ -97,23 +94,6 @@ PROJECTS = {
         "__import__('shop').TEXT",
     ),
 }
-
-
-def lay_out(top: Path, files: dict[str, str | Path]) -> Path:
-    for name, content in files.items():
-        path = top / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        if isinstance(content, Path):
-            path.symlink_to(content)
-        else:
-            path.write_text(content)
-    return top
-
-
-def deploy(data: Path, app: str, *entries: Path) -> code_copy.DeployedCode:
-    data.mkdir(exist_ok=True)
-    with closing(CodeCopier(data, app, list(map(str, entries)))) as copying:
-        return copying.wait()
 
 
 def seen(data: Path, code: code_copy.DeployedCode, expression: str, *entries: Path) -> str:

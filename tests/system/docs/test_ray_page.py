@@ -39,4 +39,4 @@ def test_a_second_run_of_each_example_starts_nothing(tmp_path):
             assert mapper(batch, copy)["committed"] == [True, True]
             assert asyncio.run(replica(copy)(request))["committed"]
         assert len(client.transactions().answer()) == 4
-        copies._SHARED.clients.pop(copy._data).close()
+        copies._SHARED.clients.pop(copy._origin).close()

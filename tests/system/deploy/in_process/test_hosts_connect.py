@@ -52,7 +52,7 @@ def test_data_and_sleeping_flows_outlive_the_client(tmp_path: Path, settings: Se
     with connect(tmp_path, app=app, settings=settings, in_process=True) as client:
         first = book(client, "R1")
         client.submit("stay", Stay(room="R2", needs_approval=True), key="R2").waiting().answer()
-    with connect(tmp_path, in_process=True) as client:
+    with connect(tmp_path, app=app, in_process=True) as client:
         assert client.deployment.settings == settings
         assert book(client, "R1").transaction == first.transaction
         client.signal("approval", key="R2").answer()

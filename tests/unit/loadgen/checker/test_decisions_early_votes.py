@@ -24,7 +24,7 @@ def test_a_stored_vote_must_follow_begun(services, stages, earliest_ms, early_ms
     prepares = [SimpleNamespace(service=one) for one in services]
     app = SimpleNamespace(
         services=[SimpleNamespace(name="stock", raytx_kind=ServiceKind.SERIALIZABLE)],
-        sagas=[SimpleNamespace(name="order", steps=[], prepares=prepares)],
+        flows=[SimpleNamespace(name="order", steps=[], prepares=prepares)],
     )
     found = Transactions()
     report = CheckReport()

@@ -11,7 +11,7 @@ import pytest
 
 from raytx.deploy.code_copy import duplicate_code, entries_of, pack_code, remove_other_code
 from raytx.orchestrator.app_code.import_path import CODE_PATH, join_paths
-from system.deploy.test_code_copy import APP, deploy, lay_out
+from system.deploy.copied_projects import APP, deploy, lay_out
 
 FILES = {"shop/__init__.py": APP, "shop/rates.db": "", "shop/texts/a.txt": "a", "media/old": ""}
 REFUSED = [
