@@ -113,8 +113,10 @@ class Provider:
         )
 
 
-def has_bare_rate_limit(service: object) -> bool:
-    return isinstance(attribute_of(service, "rate_limit"), int | float)
+def has_unusable_rate_limit(service: object) -> bool:
+    """A method of that name is no setting."""
+    declared = attribute_of(service, "rate_limit")
+    return not (declared is None or isinstance(declared, RateLimit) or callable(declared))
 
 
 def rate_limit_of(service: object) -> RateLimit | None:

@@ -276,7 +276,7 @@ def test_a_call_that_fails_after_waiting_does_use_up_an_attempt() -> None:
     assert outcomes(scenario) == {"COMMITTED": 1, "ABORTED": 1}
 
 
-@pytest.mark.parametrize("own", [0, 0.001, "10/m", print])
+@pytest.mark.parametrize("own", [0, 0.001, "10/m", (10, 60)])
 def test_an_attribute_of_the_apps_own_must_be_allowed_and_limits_nothing(own: object) -> None:
     with pytest.raises(DefiniteError, match="`rate_limit` is ignored"):
         app_of(Gateway(own))

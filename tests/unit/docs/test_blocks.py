@@ -110,7 +110,6 @@ NOT_RUN = {
     "runs twenty failovers, which takes minutes": ["--failovers 10"],
     "installs packages, as release/slim_installation.py does": ["#subdirectory=slim"],
     "installs and runs this test suite": ["pre-commit install", ".ci/run $("],
-    "changes a setting of the reader's own project": ["-MEDIA_ROOT"],
     "shows output, not commands": ["lost 412 decisions", "7.pdf", '"transaction.committed"'],
 }
 MANUAL_IMPORT = re.compile(r"^from (?:manual|manual_shell|sql_example) import", re.MULTILINE)
