@@ -53,6 +53,8 @@ class Lockers(Service):
 
 class Books(DatabaseService):
     name = "books"
+    transaction_isolation = "READ COMMITTED"
+    commits_last = False
 
     def transact_enter(self, db: Any, item: Item) -> None:
         db.execute("INSERT INTO entries VALUES (%s)", [item.number])

@@ -29,6 +29,7 @@ class Suite(DjangoService):
     name = "suite"
     alias = "default"
     transaction_isolation = "READ COMMITTED"
+    commits_last = False
     refusals = REFUSALS
 
     def transact_run(self, db: psycopg.Connection, number: int) -> Refused | None:

@@ -21,6 +21,7 @@ def pytest_collection_finish():
     class Suite(DatabaseService):
         name = "suite"
         transaction_isolation = "READ COMMITTED"
+        commits_last = False
         engine = config.db
         refusals = REFUSALS
 

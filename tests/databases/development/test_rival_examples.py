@@ -180,6 +180,7 @@ def test_a_lock_in_one_database_can_protect_another(check, tmp_path, steps, haza
 def test_direct_steps_race_within_a_step_and_between_steps(check, steps, words):
     class Direct(DatabaseService):
         name = "school"
+        transaction_isolation = "READ COMMITTED"
         prepare_run = School.transact_run
         rollback_run = None
 
@@ -196,6 +197,7 @@ def test_the_undos_of_the_last_step_race_too(check, is_direct):
 
     class Direct(DatabaseService):
         name = "school"
+        transaction_isolation = "READ COMMITTED"
         prepare_run = School.transact_run
 
         def rollback_run(
