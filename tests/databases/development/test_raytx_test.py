@@ -52,7 +52,8 @@ def check(server, tmp_path, monkeypatch):
 
         services = [Bank("east", pytest.fail), Bank("west", pytest.fail), Cards(), Points()]
         monkeypatch.setitem(sys.modules, "banks_app", module := ModuleType("banks_app"))
-        module.app = App(services, [flow(order, services), flow(earn, services[3:])])
+        both = [flow(order, services), flow(earn, services[3:])]
+        module.app = App(services, both, allow=["cards.unstable_key"])
         options = {"postgres": find_url(server.url), "schema": tmp_path, "seeds": 3, **options}
         return run_all(CheckPlan("banks_app:app", ignore_attributes=["calls"], **options))
 
@@ -65,6 +66,7 @@ def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
     results = check(NEW_ID, parts=("contract", "simulator"))
     assert results.ok, [str(one) for one in results.contracts]
     assert results.unsimulated == ["order"]
+    assert results.warnings == []
     assert list(results.explored) == ["earn"]
 
 

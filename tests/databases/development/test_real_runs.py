@@ -432,6 +432,8 @@ def test_a_flow_may_also_have_a_sql_service(servers, raytx_test):
     (servers["schema"] / "raytx.sql").write_text("CREATE TABLE pages (number int)")
     told = raytx_test(App(flows=[hire]), parts=("contract", "sweep"))
     assert "this read takes no lock" in told["warnings"][0]
+    allowing = App(flows=[hire], allow=["harbour.unlocked_read"])
+    told = raytx_test(allowing, parts=("contract", "sweep"))
     assert "-1 + 4 boats" in told["violations"][0]
 
 
