@@ -336,7 +336,8 @@ def compare(service, works, folder, as_root):
     service.works = works
     service.connections_max = 1
     flow = Flow(name="run", input=RootModel[str], run=run, services=[service])
-    with connect(folder / "data", app=App(flows=[flow]), in_process=True) as client:
+    allow = ["ignored_setting"] if "compress" in works else []
+    with connect(folder / "data", app=App(flows=[flow], allow=allow), in_process=True) as client:
         for name, work in works.items():
             yield name, with_rows(partial(service.plainly, work)), with_rows(partial(in_flow, name))
 

@@ -61,6 +61,7 @@ class DirectTill(DatabaseService):
 
 class Till(DirectTill):
     commits_last = False
+    mysql_row_counts = "found"
 
     def transact_add(self, db, request: tuple[int, int]) -> int:
         self.note(db, f"add {request[1]}")
