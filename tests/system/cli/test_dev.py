@@ -154,6 +154,8 @@ def test_private_databases_outlast_a_kill_but_no_process_does(project, postgres_
         dev.expect(RUNNING)
         assert value_in(url) == 7
         closed.bind(("127.0.0.1", 0))
+        # With a second database, the first no longer commits last by default.
+        dev.edit(SERVICES, 'name = "stock"', 'name, commits_last = "stock", True')
         shown = dev.edit(APP, "app = App(", WEB.format(port=closed.getsockname()[1]))
         assert re.search("start depot with DATABASE_URL='.*' RAYTX_SECRET='whsec_", shown)
         assert "whsec_" not in dev.edit(APP, "2_500", "2_600")

@@ -34,6 +34,7 @@ class Note(BaseModel):
 
 class Notes(DatabaseService):
     name, engine = "notes", engine
+    transaction_isolation = "READ COMMITTED"
 
     def transact_add(self, db: Session, note: Note) -> None:
         db.execute(sa.text("INSERT INTO notes (name) VALUES (:name)"), {"name": note.name})

@@ -41,7 +41,7 @@ cards = Cards()
 async def buy(tx: Tx, order: Order) -> None:
     await tx.step(cards.prepare_charge, order)
 
-app = App(flows=[buy])
+app = App(flows=[buy], allow=["unstable_key"])
 {on_import}
 """
 
@@ -215,7 +215,7 @@ class Order(BaseModel):
 class Books(DatabaseService):
     name = "books"
     engine = engine
-    commits_last = True
+    transaction_isolation = "READ COMMITTED"
     def transact_book(self, db: Session, order: Order) -> None:
         db.execute(orders.insert().values(id=order.id))
 

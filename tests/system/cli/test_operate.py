@@ -292,12 +292,12 @@ def paused(operator: Operator) -> set[str]:
     ("action", "typed", "changed"),
     [
         ("pause", {"service": "shipping"}, {"shipping"}),
-        ("pause", {"saga": "place_order"}, {"place_order"}),
+        ("pause", {"flow": "place_order"}, {"place_order"}),
         ("pause", {"service": "payment"}, set()),
         ("resume", {"service": "payment"}, {"payment"}),
         ("resume", {"service": "inventory"}, set()),
         ("resume", {"service": "fax"}, {"fax"}),
-        ("resume", {"saga": "gift_wrap"}, {"gift_wrap"}),
+        ("resume", {"flow": "gift_wrap"}, {"gift_wrap"}),
     ],
 )
 def test_pause_and_resume_affect_only_the_named_saga_or_service(
@@ -312,14 +312,14 @@ def test_pause_and_resume_affect_only_the_named_saga_or_service(
     [
         ("resume", {"service": "shipments"}, "service: there is no 'shipments' in this app"),
         ("resume", {"service": "PAYMENT"}, "did you mean payment?"),
-        ("resume", {"saga": "Gift_Wrap"}, "did you mean gift_wrap?"),
+        ("resume", {"flow": "Gift_Wrap"}, "did you mean gift_wrap?"),
         ("pause", {"service": "Shipping"}, "did you mean shipping?"),
         ("resume", {"service": "faxes"}, "did you mean fax?"),
-        ("resume", {"saga": "book_trip"}, "there are gift_wrap, open_books"),
-        ("resume", {"saga": "payment"}, "saga: there is no 'payment'"),
+        ("resume", {"flow": "book_trip"}, "there are gift_wrap, open_books"),
+        ("resume", {"flow": "payment"}, "saga: there is no 'payment'"),
         ("resume", {"service": ""}, "service: there is no ''"),
-        ("pause", {"saga": ""}, "saga: there is no ''"),
-        ("pause", {"saga": "gift_wrap"}, "saga: there is no 'gift_wrap'"),
+        ("pause", {"flow": ""}, "saga: there is no ''"),
+        ("pause", {"flow": "gift_wrap"}, "saga: there is no 'gift_wrap'"),
     ],
 )
 def test_pausing_or_resuming_an_unknown_name_changes_nothing(

@@ -23,7 +23,7 @@ def client(tmp_path, monkeypatch: pytest.MonkeyPatch) -> Any:
     found = MagicMock(deployment=SimpleNamespace(app=market.app, place=place))
     found.__enter__.return_value = found
     monkeypatch.setattr(options, "Client", lambda _: found)
-    monkeypatch.setattr(options, "attach", lambda data: data)
+    monkeypatch.setattr(options, "attach", lambda data, _app: data)
     return found
 
 

@@ -18,10 +18,7 @@ SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
 
 class Client:
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
+    def _close_and_log(self):
         return None
 
 

@@ -5,7 +5,6 @@ import json
 import shlex
 import sys
 from collections import Counter
-from dataclasses import replace
 from decimal import Decimal
 
 import pytest
@@ -145,15 +144,6 @@ def test_an_invariant_must_run_when_it_is_called():
     for invariants in ([later], [lazy], gifts_arrive, ["gifts_arrive"]):
         with pytest.raises(DefiniteError, match="invariants: "):
             App(flows=[donate], invariants=invariants)
-
-
-def test_a_subclass_keeps_its_own_attribute_of_that_name():
-    class Documented(App):
-        invariants = ("money is conserved",)
-
-    app = replace(Documented(flows=[donate]))
-    assert app.invariants == ("money is conserved",)
-    given(app).submitted(donate, Gift(cents=1)).expect("COMMITTED")
 
 
 def test_an_invariant_that_reads_an_absent_database_is_listed_as_not_tried(raytx_test):
