@@ -111,7 +111,7 @@ def test_the_statistics_of_postgres_keep_no_sample(client, data, others) -> None
 @pytest.mark.parametrize("action", ["cancel", "retry", "forget"])
 def test_an_empty_filter_beside_another_one_selects_nothing(client, data, action) -> None:
     sleeper = asleep(client, ANN)
-    empty = [(name, "") for name in ("key", "business_key", "saga", "service", "code", "state")]
+    empty = [(name, "") for name in ("key", "business_key", "flow", "service", "code", "state")]
     for name, value in [*empty, ("labels", {}), ("labels", {"patient": ""})]:
         query = TransactionQuery(sleeping=True, **{name: value})
         with pytest.raises(DefiniteError, match="must not be empty") as caught:
