@@ -144,6 +144,16 @@ def test_a_check_before_an_insert_is_told_to_use_a_unique_key(check):
     assert "add a unique key" in reports[0].warnings[0]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("free", [2, 100])
+def test_a_later_read_of_another_table_does_not_take_the_blame(check, free):
+    steps = [[READ, WRITE], [SEAT, "SELECT count(*) FROM seats WHERE pupil = :pupil"]]
+    schema = f"{SCHEMA} UPDATE courses SET free = {free};"
+    reports = check(flow_of("enrol", School(), steps, example=example), schema)
+    assert "read with FOR UPDATE" in reports[0].warnings[0]
+
+
 class Office(School):
     name = "office"
 
