@@ -276,7 +276,7 @@ def test_the_plans_are_renewed_and_survive_a_handler(rig, monkeypatch, statement
 
 
 @pytest.mark.postgres_only
-def test_a_flow_runs_again_if_a_step_fires_the_triggers_of_another_tenant(rig):
+def test_a_flow_fails_if_a_step_fires_the_triggers_of_another_tenant(rig):
     async def order(tx):
         for tenant, last in (("a", "SELECT 1"), ("b", "SET CONSTRAINTS note IMMEDIATE")):
             write = [f"SET LOCAL my.tenant = {tenant}", "INSERT INTO bookings DEFAULT VALUES"]
@@ -291,5 +291,7 @@ def test_a_flow_runs_again_if_a_step_fires_the_triggers_of_another_tenant(rig):
         CREATE CONSTRAINT TRIGGER note AFTER INSERT ON bookings INITIALLY DEFERRED
             FOR EACH ROW EXECUTE FUNCTION note()""",
     )
-    assert rig.run(order).committed
-    assert sql(rig.urls[0], "SELECT string_agg(name, '' ORDER BY name) FROM tenants") == "ab"
+    outcome = rig.run(order)
+    assert outcome.code == "E_SERVICE_DEFINITION"
+    assert "would run for the rows of an earlier step" in outcome.message
+    assert sql(rig.urls[0], "SELECT count(*) FROM tenants") == 0
