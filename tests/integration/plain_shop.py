@@ -77,4 +77,4 @@ flow = Flow(
     events=[agreed, ping],
     example=lambda n: Basket(seat=f"{n}A"),
 )
-app = App(services=[hall, cards], flows=[flow])
+app = App(services=[hall, cards], flows=[flow], allow=["cards.unstable_key"])

@@ -19,6 +19,7 @@ class Bank(WebService):
 
 class Books(DatabaseService):
     name = "books"
+    commits_last = False
 
     def transact_enter(self, db: Connection, order: Order) -> None:
         db.execute("INSERT INTO entries VALUES (%s)", [order.number])

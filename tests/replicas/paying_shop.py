@@ -22,6 +22,7 @@ class ShopOrder(BaseModel):
 
 class OrderRows(DatabaseService):
     name = "store"
+    commits_last = False
 
     def prepare_open(self, db: Connection, order: str) -> None:
         db.execute("INSERT INTO orders VALUES (%s, 'OPEN')", [order])

@@ -29,6 +29,7 @@ class Stock(SqlService):
 
 class Wallet(DatabaseService):
     name = "wallet"
+    commits_last = False
     transaction_isolation = "READ COMMITTED"
 
     def transact_enter(self, db: pymysql.Connection, order: Order) -> None:

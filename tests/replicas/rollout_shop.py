@@ -20,6 +20,7 @@ class Purchase(BaseModel):
 
 class Entries(raytx.DatabaseService):
     name = "entries"
+    commits_last = False
 
     def transact_add(self, db: Connection, entry: tuple[str, str]) -> None:
         db.execute("INSERT INTO entries VALUES (%s, %s)", entry)

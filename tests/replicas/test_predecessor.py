@@ -24,6 +24,7 @@ from raytx.testing.postgres_server import PostgresServer
 
 class Store(DatabaseService):
     name = "store"
+    commits_last = False
 
     def transact_nothing(self, db: Connection, request: int) -> None: ...
 

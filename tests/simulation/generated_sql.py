@@ -35,6 +35,7 @@ class Tables(DatabaseService):
     def __init__(self, name: str, isolation: str = "READ COMMITTED") -> None:
         self.name = name
         self.transaction_isolation = isolation
+        self.commits_last = False
         super().__init__()
 
     def transact_run(self, db: OpenTransaction, program: Program) -> Result | Refused:

@@ -23,6 +23,7 @@ if "COMMITS_LAST" in os.environ:
 
 class Site(DjangoService):
     name = "site"
+    transaction_isolation = "READ COMMITTED"
     commits_last = bool(os.environ.get("COMMITS_LAST"))
 
     def transact_save(self, db, number: int) -> None:
