@@ -38,7 +38,7 @@ def correct_names(
     """Replace the names in a query with their spelling in the log or the app.
 
     `names` is called only for a name that the log does not have. Raises E_INVALID_INPUT for an
-    unknown saga or service.
+    unknown flow or service.
     """
     found = {}
     for name, kind in (("flow", "saga"), ("service", "service"), ("code", "code")):
@@ -53,7 +53,7 @@ def correct_names(
             typed.strip().casefold()
         )
         if same is None and known is not None:
-            raise unknown_name(kind, typed, {*known, *seen})
+            raise unknown_name(name, typed, {*known, *seen})
         found[name] = same or typed
     return msgspec.structs.replace(query, **found)
 
@@ -67,7 +67,7 @@ def unknown_code_hint(code: str | None, log: LogReader) -> str:
 
 
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> DefiniteError:
-    """The error for an unknown saga or service, with the name that was probably meant."""
+    """The error for an unknown flow or service, with the name that was probably meant."""
     names = sorted(known)
     return invalid_input(
         f"{kind}: there is no {name!r} in this app{did_you_mean(name, names) or listed(names)}",

@@ -88,12 +88,12 @@ def test_only_a_deployed_version_can_be_pinned(tmp_path) -> None:
         for saga, version, reason, problem in (
             ("stay", 3, "why", "version: stay is deployed in version 1, 2, not 3"),
             ("stay", "1", "why", "version: "),
-            ("sty", 1, "why", "saga: .*stay"),
+            ("sty", 1, "why", "flow: .*stay"),
             ("stay", 1, " ", "reason: "),
         ):
             with pytest.raises(DefiniteError, match=problem):
                 Operator(client).pin(saga, version, who="ann", reason=reason)
-        with pytest.raises(DefiniteError, match="saga: "):
+        with pytest.raises(DefiniteError, match="flow: "):
             Operator(client).unpin("sty", who="ann")
         assert Operator(client).acts() == []
 

@@ -74,7 +74,7 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
     if saga is None:
         raise DefiniteError(
             ErrorCode.UNKNOWN_SAGA,
-            f"saga: the deployed app has no flow named {clipped(request.saga, ECHO_CHARS_MAX)!r}",
+            f"flow: the deployed app has no flow named {clipped(request.saga, ECHO_CHARS_MAX)!r}",
         )
     check_deadline(request.duration_ms)
     if request.traceparent and trace_context.parse(request.traceparent) is None:

@@ -14,9 +14,10 @@ from polling import WAIT_S
 
 # Runs `raytx demo` with fewer orders, because the default 2,000 take half a minute.
 DEMO = """
-from raytx.loadgen import cli, demo
+from raytx.cli.main import main
+from raytx.loadgen import demo
 demo.ORDERS = 400
-cli.main()
+main()
 """
 
 

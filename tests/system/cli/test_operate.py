@@ -229,7 +229,7 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
         ),
         (
             lambda operator: operator.pause(flow="zoo", who="ann", reason="why"),
-            "saga: there is no 'zoo'",
+            "flow: there is no 'zoo'",
         ),
         (
             lambda operator: operator.pause(service="payment", who="ann", reason=""),
@@ -316,10 +316,10 @@ def test_pause_and_resume_affect_only_the_named_saga_or_service(
         ("pause", {"service": "Shipping"}, "did you mean shipping?"),
         ("resume", {"service": "faxes"}, "did you mean fax?"),
         ("resume", {"flow": "book_trip"}, "there are gift_wrap, open_books"),
-        ("resume", {"flow": "payment"}, "saga: there is no 'payment'"),
+        ("resume", {"flow": "payment"}, "flow: there is no 'payment'"),
         ("resume", {"service": ""}, "service: there is no ''"),
-        ("pause", {"flow": ""}, "saga: there is no ''"),
-        ("pause", {"flow": "gift_wrap"}, "saga: there is no 'gift_wrap'"),
+        ("pause", {"flow": ""}, "flow: there is no ''"),
+        ("pause", {"flow": "gift_wrap"}, "flow: there is no 'gift_wrap'"),
     ],
 )
 def test_pausing_or_resuming_an_unknown_name_changes_nothing(

@@ -29,7 +29,7 @@ def load(tmp_path, monkeypatch):
         done = CliRunner().invoke(cli, [*words, "--json", *(f"--event={text}" for text in events)])
         return done.exit_code, done.output if done.exit_code == 2 else json.loads(done.stdout)
 
-    with connect(data, app=visits.app, in_process=True) as client:
+    with connect(data, app=f"{visits.__name__}:app", in_process=True) as client:
         yield run
 
 
@@ -69,7 +69,7 @@ def test_a_wrong_event_is_refused(load):
 
 def test_an_app_with_the_shops_names_gets_a_report_on_its_children(tmp_path):
     words = ["load", f"--data={tmp_path}/data", f"--workload={namesake.__name__}:order", "--json"]
-    with connect(tmp_path / "data", app=namesake.app, in_process=True):
+    with connect(tmp_path / "data", app=f"{namesake.__name__}:app", in_process=True):
         done = CliRunner().invoke(cli, [*words, "--orders=4"], catch_exceptions=False)
     assert done.exit_code == 0, done.output
     assert json.loads(done.stdout)["notes"][-2:] == [

@@ -84,7 +84,7 @@ def test_a_stalled_backlog_leaves_room_for_timers_and_other_flows(trouble) -> No
     bench = Backlog(trouble)
     bench.start(300)
     bench.submit("customer", SLEEPS)
-    bench.submit("other", flow="other", start_ms=bench.now_ms)
+    bench.submit("other", saga="other", start_ms=bench.now_ms)
     bench.tick(1_100)
     assert bench.calls("customer")
     assert bench.calls("other")[0].backlog == "other"
@@ -117,7 +117,7 @@ def test_flows_that_have_slept_have_their_own_queue_at_the_provider() -> None:
 def test_a_full_bulkhead_admits_a_few_ticks_of_another_flow() -> None:
     bench = Backlog(QUEUED)
     said = [
-        bench.said(bench.submit(str(n), flow=saga, origin=Tick("nightly", bench.now_ms + n)))[1]
+        bench.said(bench.submit(str(n), saga=saga, origin=Tick("nightly", bench.now_ms + n)))[1]
         for n, saga in enumerate(["order"] * 33 + ["other"] * 3, 1)
     ]
     assert said[-5:] == ["", "E_OVERLOADED", "", "", "E_OVERLOADED"]
@@ -157,7 +157,7 @@ def test_the_deferred_steps_of_two_flows_take_turns() -> None:
     for number in range(100):
         bench.submit(str(number))
     bench.tick(10)
-    bench.submit("other", flow="other")
+    bench.submit("other", saga="other")
     assert not bench.calls("other")
     for number in range(10):
         bench.reply(bench.sent[number], Status.ACK)

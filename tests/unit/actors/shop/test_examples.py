@@ -48,7 +48,7 @@ def test_an_invalid_example_is_reported_at_first_use(made: Saga, says: str) -> N
         ),
         (
             [app.opening[0], ("nothing", {})],
-            "opening transaction 1: saga: this app has no flow 'nothing'",
+            "opening transaction 1: flow: this app has no flow 'nothing'",
         ),
         ([{"stock": []}], r"opening transaction 0: write \(flow name, input\)"),
     ],

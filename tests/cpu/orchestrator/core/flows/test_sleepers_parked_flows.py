@@ -40,7 +40,7 @@ def test_sagas_that_fill_their_wake_quotas_do_not_delay_other_sagas(function) ->
     bench.submit()
     keys = {f"{name}/{number}": name for name in names for number in range(FLOWS_PER_SAGA)}
     for key, name in keys.items():
-        bench.submit(key, flow=name)
+        bench.submit(key, saga=name)
     bench.silent = {"take"}
     for key in keys:
         bench.signal(key=key)

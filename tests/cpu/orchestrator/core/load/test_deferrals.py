@@ -272,7 +272,7 @@ def test_parked_work_cannot_fill_the_shard() -> None:
     bench.restart()
     said = [bench.said(tick(bench, str(number), number)) for number in range(1, 41)]
     assert said == [("ACCEPTED", "")] * 32 + [("REJECTED", "E_OVERLOADED")] * 8
-    assert bench.said(bench.submit(flow="other")) == ("COMMITTED", "")
+    assert bench.said(bench.submit(saga="other")) == ("COMMITTED", "")
 
 
 @either
