@@ -146,7 +146,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     times = [START_MS + day * DAY_MS for day in range(4)]
     choices = {
         "state": [*STATES, "open"],
-        "saga": SAGAS,
+        "flow": SAGAS,
         "code": CODES,
         "service": STEPS,
         "parked": [True, False],

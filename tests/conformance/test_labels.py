@@ -56,7 +56,7 @@ def test_pages_of_labelled_transactions_equal_a_filter_over_all(log) -> None:
     log.append(*records)
     filters = [
         ({}, lambda saga, state: True),
-        ({"saga": "refund"}, lambda saga, state: saga == "refund"),
+        ({"flow": "refund"}, lambda saga, state: saga == "refund"),
         ({"state": "open"}, lambda saga, state: state in ("asleep", "awake")),
         ({"sleeping": True}, lambda saga, state: state == "asleep"),
         ({"code": "NO"}, lambda saga, state: state == "aborted"),
@@ -90,7 +90,7 @@ def test_a_rare_filter_is_found_without_reading_all_of_a_common_label(log) -> No
             for r in (decided(one.transaction, COMMIT), Ended(one.transaction, NOW))
         )
     )
-    for more in ({"labels": {"a": "common", "b": "rare"}}, {"saga": "refund"}, {"state": "open"}):
+    for more in ({"labels": {"a": "common", "b": "rare"}}, {"flow": "refund"}, {"state": "open"}):
         with closing(log.engine.read_log()) as reader:
             statements = []
             rows = reader._sql.rows

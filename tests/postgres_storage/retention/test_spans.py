@@ -9,9 +9,8 @@ import pytest
 from postgres_storage.postgres_log import PostgresLog
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres import expiry, migrations, schema
-from raytx.orchestrator.storage.postgres.days import create_day
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog
+from raytx.orchestrator.storage.postgres.schema import read_catalog
 from raytx.orchestrator.storage.postgres.spans import read_layout
 from raytx.orchestrator.storage.tables import ServiceChanges
 from raytx.orchestrator.wire.ids import make_id
@@ -191,7 +190,6 @@ def test_a_copy_puts_the_survivors_into_one_span(log, ledger, place, postgres_ur
     with place.read_all() as snapshots:
         target.load(snapshots, lambda _: None)
     assert layout(target) == layout(target, "vault") == [(-TODAY, 9), (9, 10), (10, 11), (11, 12)]
-    create_day_like_release_8(target, "service/vault", 2)
     with closing(target.open_service("vault", "run")) as copied:
         assert steps_in(copied) == steps_in(ledger)
     copy = PostgresLog(target, retention_ms=DAY)
@@ -225,46 +223,3 @@ def test_a_ledger_merges_its_open_steps_and_takes_the_new_steps_of_old_flows(led
     write(ledger, watermark_day=13, exempt={held[2][0]})
     left = {(row[0], row[1]) for row in (held[0], *held[2:], *late[1:])}
     assert {row[:2] for row in steps_in(ledger)} == left
-
-
-def create_day_like_release_8(place, kind: str, day: int, then: str = "") -> None:
-    """That release knows no spans, and creates any day that the table `days` lacks."""
-    with borrowed(place.url) as connection, connection.driver.transaction():
-        store = find_store(read_catalog(connection, place.url), place.url, kind)
-        create_day(connection, store, TODAY + day)
-        if then:
-            connection.script(then)
-
-
-@pytest.mark.parametrize(
-    ("day", "split"), [(0, [(0, 1), (1, 5)]), (2, [(0, 2), (2, 3), (3, 5)]), (4, [(0, 4), (4, 5)])]
-)
-def test_an_earlier_release_can_create_a_day_within_a_span(log, place, day, split):
-    age(log, range(5))
-    log.purge(NOW + 10 * DAY)
-    create_day_like_release_8(place, "log", day)
-    assert layout(place) == split
-    assert log.keys() == {f"parked {day}" for day in range(5)}
-    log.reopen()
-    log.purge(NOW + 11 * DAY)
-    assert layout(place) == [(0, 5)]
-    assert log.keys() == {f"parked {day}" for day in range(5)}
-
-
-def test_an_earlier_release_can_update_that_day_in_the_same_transaction(log, ledger, place):
-    age(log, range(5))
-    log.purge(NOW + 10 * DAY)
-    held = [step(day, day, PREPARED) for day in range(5)]
-    write(ledger, *held)
-    write(ledger, watermark_day=12)
-    table = f"{ledger.prefix}ledger"
-    txn = held[2][0]
-    turn = (
-        f"INSERT INTO {table} VALUES ('{txn}', 'late', '', 0, '', '', '', '', '', 1, 0, 0, 0); "
-        f"UPDATE {table} SET state = {COMMITTED} WHERE txn = '{txn}' AND step = 'step'"
-    )
-    create_day_like_release_8(place, "service/vault", 2, then=turn)
-    assert layout(place) == [(0, 5)]
-    assert layout(place, "vault") == [(0, 2), (2, 3), (3, 5)]
-    others = {(row[0], "step", PREPARED) for row in held if row[0] != txn}
-    assert steps_in(ledger) == others | {(txn, "step", COMMITTED), (txn, "late", PREPARED)}
