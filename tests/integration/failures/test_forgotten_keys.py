@@ -166,7 +166,12 @@ async def thank(tx: Tx, sale: Sale) -> None:
     tx.after_commit(mail.perform_send, sale)
 
 
-app = App(flows=[buy, buy_later, pay_on_delivery, reward, renew, transfer, thank])
+@Flow.define(services=[wallet])
+async def pay_in_halves(tx: Tx, sale: Sale) -> None:
+    await tx.gather(tx.step(wallet.prepare_pay, sale), tx.step(wallet.prepare_pay, sale))
+
+
+app = App(flows=[buy, buy_later, pay_on_delivery, reward, renew, transfer, thank, pay_in_halves])
 
 
 class WalletShop:
@@ -274,6 +279,19 @@ def test_a_call_is_retried_while_its_key_lasts_and_an_early_retry_adds_no_time(s
     shop.pass_hours(0.6)
     until(shop.parked, [FORGOTTEN])
     assert wallet.effects.count(kind) == 1
+
+
+def test_the_advice_moves_on_to_the_next_step_whose_key_is_forgotten(shop):
+    def to_look_up():
+        return set(re.findall(r"its call\.reference is (\S+),", shop.run("raytx show o1")))
+
+    shop.fail(Sale(failing="prepare", has_effect=False), flow=pay_in_halves)
+    until(lambda: len(wallet.answers), 2)
+    shop.pass_hours(7, is_down=True)
+    first = until(to_look_up)
+    shop.run("raytx retry o1")
+    until(lambda: to_look_up() - first)
+    assert wallet.effects == ["prepare"]
 
 
 def test_the_answer_to_an_inquiry_repeats_no_commit(shop, monkeypatch):
