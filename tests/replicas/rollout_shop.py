@@ -20,6 +20,7 @@ class Purchase(BaseModel):
 
 class Entries(raytx.DatabaseService):
     name = "entries"
+    transaction_isolation = "READ COMMITTED"
     commits_last = False
 
     def transact_add(self, db: Connection, entry: tuple[str, str]) -> None:
