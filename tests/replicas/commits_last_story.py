@@ -110,7 +110,9 @@ class StockServers(ExitStack):
     def fail_over_during_a_wait(self):
         """A commit whose wait for the standby is ended becomes visible, and is then lost."""
         self.primary.hold_replication()
-        ends = f"SELECT count(pg_terminate_backend(pid, 60000)) {WAITING}"
+        # The standby may already have a commit that began to wait earlier.
+        is_later = f"query_start > '{self.primary.sql('SELECT now()')}'"
+        ends = f"SELECT count(pg_terminate_backend(pid, 60000)) {WAITING} AND {is_later}"
         # The server shows only the first kilobyte of a statement.
         until(lambda: self.primary.sql(f"{ends} AND query ~ 'raytx_seal|INTO raytx_receipts V'"))
         until(lambda: self.primary.sql(f"SELECT count(*) {WAITING} AND query LIKE '%(tombstone)%'"))
