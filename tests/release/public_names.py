@@ -22,12 +22,20 @@ from typing import Any
 
 from release.folders import FOLDERS
 from release.shown import code_of
+from importlib import import_module
 
 # The modules that the manual names, each with the names that it offers there, or None for all that the module exports.
 MODULES: dict[str, list[str] | None] = {
-    "raytx": None, "raytx.testing": None, "raytx.serve": None, "raytx_web": None, "raytx.django_orm": ["django_on"],
-    "raytx.actors.models": None, "raytx.actors.shop": ["app"], "raytx.actors.shop.with_providers": ["app"],
-    "raytx.actors.shop.flow": ["serializable_app"]}
+    "raytx": None,
+    "raytx.testing": None,
+    "raytx.serve": None,
+    "raytx_web": None,
+    "raytx.django_orm": ["django_on"],
+    "raytx.actors.models": None,
+    "raytx.actors.shop": ["app"],
+    "raytx.actors.shop.with_providers": ["app"],
+    "raytx.actors.shop.flow": ["serializable_app"],
+}
 # Internal members; the manual uses these words for something else
 INTERNAL = frozenset({"create", "mishaps", "of", "traffic"})
 # Other pages than the Python reference list the members of these classes.
@@ -47,16 +55,36 @@ def describe(value: Any) -> dict[str, Any]:
 
 
 def _describe_class(cls: type) -> dict[str, Any]:
-    own = [base for base in cls.__mro__ if not base.__module__.startswith(("builtins", "enum", "msgspec", "pydantic"))]
-    fields = {name for base in own for name in inspect.get_annotations(base)} | set(getattr(cls, "__members__", ()))
+    own = [
+        base
+        for base in cls.__mro__
+        if not base.__module__.startswith(("builtins", "enum", "msgspec", "pydantic"))
+    ]
+    fields = {name for base in own for name in inspect.get_annotations(base)} | set(
+        getattr(cls, "__members__", ())
+    )
     others = {name for base in own for name in (*vars(base), *_assigned_by_init(base))}
-    members = {name: getattr(cls, name, None) for name in sorted((fields | others) - INTERNAL) if not name.startswith("_")}
-    protocols = [name for name in ("__await__", "__enter__", "__getitem__", "__iter__", "__setitem__") if any(
-        name in vars(base) for base in own)]
+    members = {
+        name: getattr(cls, name, None)
+        for name in sorted((fields | others) - INTERNAL)
+        if not name.startswith("_")
+    }
+    protocols = [
+        name
+        for name in ("__await__", "__enter__", "__getitem__", "__iter__", "__setitem__")
+        if any(name in vars(base) for base in own)
+    ]
     found = {
-        "bases": [base.__name__ for base in cls.__mro__[1:] if issubclass(base, BaseException) or base.__name__ == "str"],
-        "members": {name: describe(one) for name, one in members.items() if not inspect.isclass(one)}
-        | {name: {} for name in protocols}}
+        "bases": [
+            base.__name__
+            for base in cls.__mro__[1:]
+            if issubclass(base, BaseException) or base.__name__ == "str"
+        ],
+        "members": {
+            name: describe(one) for name, one in members.items() if not inspect.isclass(one)
+        }
+        | {name: {} for name in protocols},
+    }
     if not issubclass(cls, Enum):
         found["parameters"] = _parameters(cls)
     return found
@@ -64,39 +92,78 @@ def _describe_class(cls: type) -> dict[str, Any]:
 
 def _assigned_by_init(cls: type) -> list[str]:
     init = vars(cls).get("__init__")
-    return [one.argval for one in dis.get_instructions(init) if one.opname == "STORE_ATTR"] if inspect.isfunction(init) else []
+    return (
+        [one.argval for one in dis.get_instructions(init) if one.opname == "STORE_ATTR"]
+        if inspect.isfunction(init)
+        else []
+    )
 
 
 def _parameters(function: Any) -> list[dict[str, Any]]:
     try:
         # The `__new__` of `Join` only chooses a subclass
         is_join = getattr(function, "__name__", "") == "Join"
-        parameters = inspect.signature(partial(function.__init__, None) if is_join else function).parameters.values()
+        parameters = inspect.signature(
+            partial(function.__init__, None) if is_join else function
+        ).parameters.values()
     except ValueError:  # an exception without an __init__ of its own
         return []
     return [
-        {"name": _VARIADIC.get(one.kind, one.name), "positional": one.kind <= one.POSITIONAL_OR_KEYWORD,
-         "keyword": one.kind != one.POSITIONAL_ONLY, "required": one.default is one.empty and one.kind not in _VARIADIC}
-        for one in parameters]
+        {
+            "name": _VARIADIC.get(one.kind, one.name),
+            "positional": one.kind <= one.POSITIONAL_OR_KEYWORD,
+            "keyword": one.kind != one.POSITIONAL_ONLY,
+            "required": one.default is one.empty and one.kind not in _VARIADIC,
+        }
+        for one in parameters
+    ]
+
+
+def broken_names(then: dict[str, Any]) -> list[str]:
+    found = []
+    for path, before in then.items():
+        module, name = path.split(":")
+        try:
+            found += broken(before, describe(getattr(import_module(module), name)), path)
+        except (ImportError, AttributeError):
+            found.append(f"{path} is gone")
+    return found
 
 
 def broken(then: dict[str, Any], now: dict[str, Any], name: str) -> list[str]:
     """Uses of a name that its description `then` allowed and `now` does not."""
-    found = [f"{name} is no {base}" for base in then.get("bases", ()) if base not in now.get("bases", ())]
-    found += [f"{name}: its {what} has changed" for what in ("async", "value") if what in then and then[what] != now.get(what)]
+    found = [
+        f"{name} is no {base}" for base in then.get("bases", ()) if base not in now.get("bases", ())
+    ]
+    found += [
+        f"{name}: its {what} has changed"
+        for what in ("async", "value")
+        if what in then and then[what] != now.get(what)
+    ]
     if "parameters" in then:
-        found += [f"{name}: {text}" for text in _broken_calls(then["parameters"], now.get("parameters", []))]
+        found += [
+            f"{name}: {text}"
+            for text in _broken_calls(then["parameters"], now.get("parameters", []))
+        ]
     for member, before in then.get("members", {}).items():
         after = now.get("members", {}).get(member)
-        found += [f"{name}.{member} is gone"] if after is None else broken(before, after, f"{name}.{member}")
+        found += (
+            [f"{name}.{member} is gone"]
+            if after is None
+            else broken(before, after, f"{name}.{member}")
+        )
     return found
 
 
 def _broken_calls(then: list[dict[str, Any]], now: list[dict[str, Any]]) -> list[str]:
-    before, after = ({one["name"]: (at, one) for at, one in enumerate(some)} for some in (then, now))
+    before, after = (
+        {one["name"]: (at, one) for at, one in enumerate(some)} for some in (then, now)
+    )
     found = [
-        f"{name} is required now" for name, (_, one) in after.items()
-        if one["required"] and not (name in before and before[name][1]["required"])]
+        f"{name} is required now"
+        for name, (_, one) in after.items()
+        if one["required"] and not (name in before and before[name][1]["required"])
+    ]
     for name, (at, one) in before.items():
         if name not in after or one["keyword"] > after[name][1]["keyword"]:
             found.append(f"{name} is gone")
@@ -109,8 +176,14 @@ def exported(module: ModuleType) -> list[str]:
     """A module's `__all__`, or else the classes and functions that it defines, and its sagas and apps."""
     if hasattr(module, "__all__"):
         return list(module.__all__)
-    defined = [one.name for one in ast.parse(inspect.getsource(module)).body if isinstance(one, ast.ClassDef | ast.FunctionDef)]
-    deployed = [name for name, value in vars(module).items() if type(value).__name__ in {"App", "Saga"}]
+    defined = [
+        one.name
+        for one in ast.parse(inspect.getsource(module)).body
+        if isinstance(one, ast.ClassDef | ast.FunctionDef)
+    ]
+    deployed = [
+        name for name, value in vars(module).items() if type(value).__name__ in {"App", "Saga"}
+    ]
     return [name for name in (*defined, *deployed) if not name.startswith("_")]
 
 
@@ -128,13 +201,18 @@ class Shown:
         self._members = set(re.findall(r"(?<=\.)\w+|\w+(?=[(:]| = )", code))
         self._quoted = set(re.findall(r"`(\w+)`", code))
         reference = (checkout / "docs/reference/python.md").read_text()
-        self._sections = {name: set(re.findall(r"`(\w+)", text)) for name, text in _SECTION.findall(reference)}
+        self._sections = {
+            name: set(re.findall(r"`(\w+)", text)) for name, text in _SECTION.findall(reference)
+        }
 
     def part_of(self, described: dict[str, Any], name: str) -> dict[str, Any]:
         found = dict(described)
         if "members" in found:
             found["members"] = {
-                member: self.part_of(one, member) for member, one in found["members"].items() if self._has_member(name, member)}
+                member: self.part_of(one, member)
+                for member, one in found["members"].items()
+                if self._has_member(name, member)
+            }
             if name not in self._called:
                 # Users get instances of this class from raytx.
                 found.pop("parameters", None)
@@ -147,7 +225,11 @@ class Shown:
             return f"E_{member}" in self.words
         if owner.endswith(_WITH_OWN_PAGES) and member in self._quoted:
             return True
-        return member.startswith("__") or member in self._members or member in self._sections.get(owner, ())
+        return (
+            member.startswith("__")
+            or member in self._members
+            or member in self._sections.get(owner, ())
+        )
 
     def _parameters(self, parameters: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Behind a parameter that the manual leaves out, a program can only use keywords."""

@@ -5,31 +5,21 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from enum import Enum
-from importlib import import_module
 from typing import Any
 
 import pytest
 
 from release.folders import PINNED
-from release.public_names import MODULES, broken, describe, stored
+from release.public_names import MODULES, broken, broken_names, describe, stored
 from release.upgrade_steps import upgraded_names
-
-
-def broken_names(then: dict[str, Any]) -> list[str]:
-    found = []
-    for path, before in then.items():
-        module, name = path.split(":")
-        try:
-            found += broken(before, describe(getattr(import_module(module), name)), path)
-        except (ImportError, AttributeError):
-            found.append(f"{path} is gone")
-    return found
 
 
 def test_every_released_name_exists() -> None:
     then = json.loads(stored(PINNED).read_text(encoding="utf-8"))
     assert {path.split(":")[0] for path in then} == set(MODULES)
-    assert broken_names(upgraded_names(then)) == []
+    # The quick tier has no Django; see release/test_django_names.py.
+    names = {path: one for path, one in then.items() if not path.startswith("raytx.django_orm:")}
+    assert broken_names(upgraded_names(names)) == []
 
 
 @pytest.mark.parametrize("path", ["raytx:Sage", "raytx.sagas:Saga"])

@@ -116,7 +116,7 @@ def test_unknown_names_are_refused_with_suggestions(
     log: LogReader, typed: dict[str, str], told: str
 ) -> None:
     with pytest.raises(
-        DefiniteError, match=r"E_INVALID_INPUT: (saga|service): there is no "
+        DefiniteError, match=r"E_INVALID_INPUT: (flow|service): there is no "
     ) as caught:
         correct_names(TransactionQuery(**typed), log, lambda: names_of(shop))
     assert told in caught.value.message
