@@ -1,6 +1,7 @@
 """A service fits a server or a pool with few connections, and keeps those it cannot replace."""
 
 import threading
+import time
 from contextlib import ExitStack
 from itertools import count
 
@@ -14,6 +15,7 @@ from databases.local_workers import add_workers
 from polling import WAIT_S, until
 from postgres_storage.pgbouncer import pgbouncer
 from raytx.actors.runtime.databases.lanes import threads
+from raytx.actors.runtime.databases.lanes.logins import Logins
 from raytx.actors.runtime.databases.protocol import room
 from raytx.deploy.databases.connection_need import Instances, connection_warnings
 from raytx.orchestrator.storage.engines import place_at
@@ -207,6 +209,12 @@ def test_a_paused_pooler_leaves_no_shortage_behind(rig, ops, monkeypatch):
     async def order(tx):
         await tx.step("east.meet", None, prepare_retry=ONCE)
 
+    def succeed_late(logins, lane, note_success=Logins.note_success):
+        """The survey that ends the pause may return before the logins that were queued."""
+        time.sleep(0.3)
+        note_success(logins, lane)
+
+    monkeypatch.setattr(Logins, "note_success", succeed_late)
     monkeypatch.setattr(room, "SHORTAGE_MS", 2 * WAIT_S * 1_000)
     Gate.together = threading.Barrier(8)
     with (

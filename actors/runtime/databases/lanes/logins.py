@@ -76,6 +76,12 @@ class Logins:
                 self.refusal = message
             return lacks_room
 
+    def note_resume(self) -> None:
+        """The running logins have waited for a stalled pooler, and not for room in its pool."""
+        with self._lock:
+            self._queued.clear()
+            self._running = dict.fromkeys(self._running, self._clock())
+
     def find_queued(self) -> list[object]:
         """Return the lanes whose logins have just begun to count as queued in a pooler."""
         with self._lock:

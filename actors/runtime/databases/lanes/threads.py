@@ -120,6 +120,8 @@ class ThreadedDatabase:
         self._close_beyond(max(allowance.lanes, 1))
         if allowance.is_tight and not before.is_tight:
             self._warm_up()
+        if allowance.resumes != before.resumes:
+            self._shared.logins.note_resume()
         if allowance.probes != before.probes:
             self._probe()
 

@@ -47,6 +47,7 @@ class Allowance(NamedTuple):
         is_full: whether queries must share the connections that they have.
         is_pooled: whether a login that takes long is probably queued in a pooler.
         probes: rises whenever a login should test whether the pool has any room left.
+        resumes: rises whenever a pooler answers again after a stall.
     """
 
     lanes: int
@@ -54,6 +55,7 @@ class Allowance(NamedTuple):
     is_full: bool = False
     is_pooled: bool = False
     probes: int = 0
+    resumes: int = 0
 
 
 class LaneRoom:
@@ -105,6 +107,7 @@ class LaneRoom:
         if server.is_pooled and self._survey_took_ms >= stall_ms:
             # A pooler that is paused, or has lost its server, queues logins although it has room.
             self.note_outage()
+            self.allowance = self.allowance._replace(resumes=self.allowance.resumes + 1)
         self.notice_shortages(now_ms)
         use = self.look()
         self._has_vacancy = all(one.free > 0 for one in server.vacancies)
@@ -126,6 +129,7 @@ class LaneRoom:
             is_full=is_full and not is_locked_out,
             is_pooled=server.is_pooled,
             probes=self.allowance.probes,
+            resumes=self.allowance.resumes,
         )
         if server.is_pooled:
             self._probe_if_due(use.connected, now_ms)
