@@ -22,7 +22,6 @@ from typing import Any
 
 from release.folders import FOLDERS
 from release.shown import code_of
-from importlib import import_module
 
 # The modules that the manual names, each with the names that it offers there, or None for all that the module exports.
 MODULES: dict[str, list[str] | None] = {
