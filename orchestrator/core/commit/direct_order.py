@@ -9,7 +9,10 @@ What follows a commit must see it, so the after-commit steps, starts and signals
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from bisect import insort
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from typing import cast
 
 from raytx.orchestrator.core.flows.progress import StagedStep
@@ -18,23 +21,76 @@ from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_o
 from raytx.orchestrator.core.state.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.direct_steps import Direct
 from raytx.orchestrator.wire.messages import SEAL, Kind
+from raytx.orchestrator.wire.records import Decided
 
 
-def due_finishes(txn: Transaction) -> Iterator[tuple[StepProgress, Kind]]:
-    """Yield the direct steps of a decided flow whose commit or rollback may be sent now."""
-    fates = dict(_fates(txn))
-    unfinished = [progress for progress in fates if _delays_others(progress)]
-    undos = [one for one in unfinished if fates[one] is Kind.ROLLBACK and _has(one, Direct.UNDO)]
-    commits = [one for one in unfinished if fates[one] is Kind.COMMIT and _has(one, Direct.COMMIT)]
-    waiting = {*undos, *commits}.difference(newest_undos(undos))
-    busy = {progress.step.service for progress in undos} | _sealed_services(txn)
-    for progress in commits:
-        if progress.step.service not in busy:
-            waiting.remove(progress)
-            busy.add(progress.step.service)
-    for progress, kind in fates.items():
-        if progress.phase < Phase.FINISHING and progress not in waiting:
-            yield progress, kind
+@dataclass
+class _Database:
+    """The steps that take turns at one database. Each list has the next step at its end."""
+
+    seals: list[StepProgress] = field(default_factory=list)
+    commits: list[StepProgress] = field(default_factory=list)
+    undos: list[StepProgress] = field(default_factory=list)
+    # Those of `undos` whose turn has not come yet.
+    later_undos: list[StepProgress] = field(default_factory=list)
+
+    def take_due_undos(self) -> Iterator[StepProgress]:
+        newest = _next_unfinished(self.undos)
+        while self.later_undos and not _waits_for(self.later_undos[-1], newest):
+            yield self.later_undos.pop()
+
+    def due_commit(self) -> StepProgress | None:
+        if _next_unfinished(self.undos) or _next_unfinished(self.seals):
+            return None
+        return _next_unfinished(self.commits)
+
+
+class DirectQueues:
+    """The unfinished direct steps of a decided flow, queued so that a reply needs no search.
+
+    The queues follow acknowledgements. Build new ones after an operator has resolved a step.
+    """
+
+    def __init__(self, txn: Transaction) -> None:
+        fates = dict(_fates(txn))
+        self._positions = {progress: position for position, progress in enumerate(fates)}
+        self._databases: defaultdict[str, _Database] = defaultdict(_Database)
+        # The steps that wait for no other direct step, oldest first.
+        self._commits: list[StepProgress] = []
+        self._rollbacks: list[StepProgress] = []
+        for progress, kind in fates.items():
+            self._queue_for(progress, kind).append(progress)
+        for database in self._databases.values():
+            database.commits.reverse()
+            database.later_undos = list(database.undos)
+        for seal in filter(_is_seal, txn.steps.values()):
+            self._databases[seal.step.service].seals.append(seal)
+
+    def take_due(
+        self, must_wait: Callable[[StepProgress], bool]
+    ) -> list[tuple[StepProgress, Kind]]:
+        """Return the steps whose commit or rollback may be sent now, oldest first.
+
+        `must_wait` says whether a rollback waits for that of a later stage, at any service.
+        """
+        due = dict.fromkeys(self._commits, Kind.COMMIT)
+        self._commits.clear()
+        for database in self._databases.values():
+            for progress in database.take_due_undos():
+                insort(self._rollbacks, progress, key=self._positions.__getitem__)
+            if commit := database.due_commit():
+                due[commit] = Kind.COMMIT
+        while self._rollbacks and not must_wait(self._rollbacks[-1]):
+            due[self._rollbacks.pop()] = Kind.ROLLBACK
+        unsent = [progress for progress in due if progress.phase < Phase.FINISHING]
+        unsent.sort(key=self._positions.__getitem__)
+        return [(progress, due[progress]) for progress in unsent]
+
+    def _queue_for(self, progress: StepProgress, kind: Kind) -> list[StepProgress]:
+        database = self._databases[progress.step.service]
+        if kind is Kind.COMMIT:
+            return database.commits if _takes_turns(progress, Direct.COMMIT) else self._commits
+        return database.undos if _takes_turns(progress, Direct.UNDO) else self._rollbacks
 
 
 def newest_undos(undos: Iterable[StepProgress]) -> list[StepProgress]:
@@ -55,18 +111,25 @@ def awaits_operator(txn: Transaction, rollback: StepProgress) -> bool:
         other.parked and _stage_of(other) > _stage_of(rollback)
         for other, kind in _fates(txn)
         if kind is Kind.ROLLBACK and other.step.service == rollback.step.service
-        if _has(other, Direct.UNDO) and _delays_others(other)
+        if _takes_turns(other, Direct.UNDO)
     )
 
 
 def awaits_commits(txn: Transaction) -> bool:
     """Whether the after-commit steps, starts and signals of a committed flow must wait."""
     assert txn.decided is not None
-    if txn.decided.sealed and _sealed_services(txn):
-        return True
-    return txn.has_direct_steps and any(
-        kind is Kind.COMMIT and _has(progress, Direct.COMMIT) and _delays_others(progress)
-        for progress, kind in _fates(txn)
+    if not (txn.decided.sealed or txn.has_direct_steps):
+        return False
+    # The newest step is finished last, so this search is short while the flow must wait.
+    return any(_is_pending_commit(txn.decided, one) for one in reversed(txn.steps.values()))
+
+
+def _is_pending_commit(decided: Decided, progress: StepProgress) -> bool:
+    if _is_seal(progress):
+        return bool(decided.sealed) and _delays_others(progress)
+    return (
+        _takes_turns(progress, Direct.COMMIT)
+        and fate_of(decided, progress.step.name, is_locking=False) is Kind.COMMIT
     )
 
 
@@ -79,10 +142,23 @@ def _fates(txn: Transaction) -> Iterator[tuple[StepProgress, Kind]]:
             yield progress, fate_of(txn.decided, progress.step.name, is_locking=False)
 
 
-def _sealed_services(txn: Transaction) -> set[str]:
-    """Return the databases that have yet to commit the flow's `transact_` steps."""
-    seals = (progress for progress in txn.steps.values() if progress.step.operation == SEAL)
-    return {progress.step.service for progress in seals if _delays_others(progress)}
+def _next_unfinished(queue: list[StepProgress]) -> StepProgress | None:
+    """Drop the finished steps from the end of a queue, and return the step that is then last."""
+    while queue and not _delays_others(queue[-1]):
+        queue.pop()
+    return queue[-1] if queue else None
+
+
+def _waits_for(undo: StepProgress, newest: StepProgress | None) -> bool:
+    return newest is not None and _stage_of(undo) < _stage_of(newest)
+
+
+def _is_seal(progress: StepProgress) -> bool:
+    return progress.step.operation == SEAL
+
+
+def _takes_turns(progress: StepProgress, handler: Direct) -> bool:
+    return _delays_others(progress) and _has(progress, handler)
 
 
 def _delays_others(progress: StepProgress) -> bool:
@@ -90,7 +166,8 @@ def _delays_others(progress: StepProgress) -> bool:
 
 
 def _has(progress: StepProgress, handler: Direct) -> bool:
-    return bool(handlers_of(progress.step) & handler)
+    # `IntFlag` would build a new member for each result, which is slow.
+    return bool(int(handlers_of(progress.step)) & int(handler))
 
 
 def _stage_of(progress: StepProgress) -> int:

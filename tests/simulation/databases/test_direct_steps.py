@@ -46,7 +46,7 @@ BUGS = {
     "applies": (instead(DirectCall, "_prepare", lambda real, _found: real(None)), ERRORS),
     "after its end": (instead(DirectCall, "_store", _without_tombstone), ERRORS | {"cancel": 0.5}),
     "finishes step": (instead(DirectCall, "_finish", _as_if_applied), ERRORS),
-    "out of turn": (patch.object(direct_order, "newest_undos", list), ERRORS),
+    "out of turn": (patch.object(direct_order, "_waits_for", lambda *_: False), ERRORS),
 }
 
 

@@ -132,6 +132,14 @@ def relevant_rows(barrier: str) -> str:
     return f"(execution >= 0 OR execution = {Stage.COMMITTED:d} OR identity = {barrier})"
 
 
+def best_row(barrier: str) -> str:
+    """Return the SQL clauses that keep only the `most_relevant` of the `relevant_rows`.
+
+    Without them, each call of a direct step would fetch the barriers of all committed steps.
+    """
+    return f"ORDER BY identity = {barrier} DESC, ({BARRIER_ROWS}), number DESC LIMIT 1"
+
+
 def most_relevant(rows: Iterable[Receipt], order: OrderName) -> Receipt | None:
     """Choose among an order's rows: the step's own barrier, or else the best proof of a commit."""
 

@@ -1,11 +1,13 @@
 """A database runs undos newest first, then its seal's commit, then commit handlers oldest first."""
 
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 from psycopg import Connection
 
 from raytx import Abort, DatabaseService, RollbackOrder
+from raytx.orchestrator.core.commit import direct_order
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, flow_of, stock, take
 
@@ -255,3 +257,21 @@ def test_an_after_commit_step_does_not_wait_for_a_resolved_vote():
     assert bench.waiting() == set()
     bench.act(ActKind.RESOLVE, SEAL)
     assert bench.waiting() == {"mail"}
+
+
+@pytest.mark.parametrize("order", list(RollbackOrder))
+@pytest.mark.parametrize("aborts", [False, True])
+def test_finishing_looks_at_each_step_a_few_times(aborts, order, monkeypatch):
+    async def run(tx):
+        for number in range(90):
+            await direct(tx, f"s{number}", ("full", "undone", "kept")[number % 3])
+        if aborts:
+            raise Abort("NO")
+
+    bench = FinishBench(run, order)
+    bench.is_checked = False
+    looks = Mock(side_effect=direct_order._delays_others)
+    monkeypatch.setattr(direct_order, "_delays_others", looks)
+    assert len(bench.rounds()) >= 60
+    assert bench.stored().ended_ms
+    assert 0 < looks.call_count < 5 * 90
