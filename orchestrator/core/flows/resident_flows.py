@@ -25,6 +25,7 @@ BYTES_MAX = 64 * 1024 * 1024
 class Resident(NamedTuple):
     """A flow function suspended in a wait, with the flow's records up to that wait."""
 
+    key: str
     run: FlowRun
     records: FlowRecords
     size: int
@@ -37,6 +38,7 @@ class ResidentFlows:
 
     def __init__(self) -> None:
         self._flows: dict[str, Resident] = {}
+        self._ids_by_key: dict[str, str] = {}
         self._size = 0
 
     def keep(self, begun: Begun, run: FlowRun, records: FlowRecords) -> None:
@@ -44,15 +46,26 @@ class ResidentFlows:
         size = run.size + sum([len(event.body) for event in records.events])
         self.drop(transaction)
         trace = trace_context.parse(begun.traceparent) if begun.traceparent else None
-        self._flows[transaction] = Resident(run, records, size, bool(trace and trace.sampled))
+        is_traced = bool(trace and trace.sampled)
+        self._flows[transaction] = Resident(begun.key, run, records, size, is_traced)
+        self._ids_by_key[begun.key] = transaction
         self._size += size
         while len(self._flows) > FLOWS_MAX or self._size > BYTES_MAX:
             self.drop(next(iter(self._flows)))
 
+    def get(self, transaction: str) -> Resident | None:
+        return self._flows.get(transaction)
+
+    def id_of(self, key: str) -> str:
+        """Return the id of the resident flow with this key, or "" if there is none."""
+        return self._ids_by_key.get(key, "")
+
     def take(self, transaction: str) -> Resident | None:
         """Remove a flow from the cache. The caller must resume or close the flow's function."""
         found = self._flows.pop(transaction, None)
-        self._size -= found.size if found else 0
+        if found is not None:
+            self._size -= found.size
+            self._ids_by_key.pop(found.key, None)
         return found
 
     def drop(self, transaction: str) -> None:

@@ -42,6 +42,9 @@ from raytx.orchestrator.wire.sends import OWN_SERVICE
 BACKOFF_PARTS = 2
 BACKOFF_MS_MIN = 1_000
 BACKOFF_MS_MAX = 60_000
+# A review looks at every step, so a transaction gets one only after a reply for each this many of
+# its steps. Its timers cause reviews too.
+STEPS_PER_REPLY = 32
 
 
 class Deferrals:
@@ -82,6 +85,12 @@ class Deferrals:
         ):
             # A `NotYet` with a code comes from a circuit breaker, and so means an outage too.
             self._outlets.note_failure(txn.id, progress.step)
+
+    def is_review_due(self, txn: Transaction) -> bool:
+        """Count a reply, and say whether the transaction must be reviewed now."""
+        if len(txn.steps) <= STEPS_PER_REPLY or not self._open.has(txn):
+            return True
+        return txn.trouble.count_reply() % (len(txn.steps) // STEPS_PER_REPLY) == 0
 
     def review(self, txn: Transaction) -> bool:
         """Update a transaction's place in the outlets; return True if it is deferred instead."""

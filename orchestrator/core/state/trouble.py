@@ -49,6 +49,12 @@ class Trouble(msgspec.Struct, eq=False):
     # For each step that an operator resolved, whether the service's ledger still disagrees. This is
     # used when the transaction has no steps because the saga is not deployed.
     resolved_steps: dict[str, bool] = {}
+    # The replies after which a transaction with many steps might have been deferred.
+    replies: int = 0
+
+    def count_reply(self) -> int:
+        self.replies += 1
+        return self.replies
 
     def note_fault(self) -> None:
         self.fault = self.fault or Fault()

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-import pytest
+from unittest.mock import create_autospec
 
+import pytest
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.flows import resident_flows
+from raytx.orchestrator.core.load.deferrals import STEPS_PER_REPLY, Deferrals
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import Woken
-from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, take
+from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.wire.records import FlowRecords, Woken
+from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, approval, stock, take
 
 STARTS: list[str] = []
 
@@ -64,3 +69,62 @@ def test_flows_evicted_from_the_cache_are_replayed_and_can_be_cancelled(monkeypa
     assert decode_plain(bench.answers[bench.lookup("a")].value) == list(range(20))
     assert len(bench.steps(Kind.ROLLBACK)) == len(bench.steps(Kind.COMMIT)) == 2
     STARTS.clear()
+
+
+def full_lookups(bench, monkeypatch) -> list:
+    found = []
+    loaded = bench.core.loaded
+
+    def note(lookup, *others):
+        found.extend([] if lookup.is_brief else [lookup])
+        return loaded(lookup, *others)
+
+    monkeypatch.setattr(bench.core, "loaded", note)
+    return found
+
+
+def test_asking_after_each_event_loads_no_long_flow_and_answers_as_the_log_does(monkeypatch):
+    bench = FlowBench(collects)
+    bench.submit(n=40)
+    loads = full_lookups(bench, monkeypatch)
+    for number in range(30):
+        bench.signal(number, item=str(number))
+        answer = bench.answers[bench.lookup()]
+        assert answer.wait.item == str(number + 1)
+    assert len(loads) <= resident_flows.STAGES_MIN
+    bench.restart()
+    from_log = bench.answers[bench.lookup()]
+    assert (answer.wait, answer.results) == (from_log.wait, from_log.results)
+    assert len(answer.results) == 3
+    STARTS.clear()
+
+
+def test_a_lookup_that_a_wake_has_overtaken_reports_the_new_wait():
+    bench = FlowBench(collects)
+    bench.submit(n=40)
+    for number in range(20):
+        bench.signal(number, item=str(number))
+    delayed = bench.core.lookup(ReplyTo("client", 999), "k", "", bench.now_ms)
+    stale = replace(bench.stored(), flow=FlowRecords(wake_ms=bench.stored().flow.wake_ms))
+    bench.signal(20, item="20")
+    bench.run(bench.core.loaded(delayed.lookups[0], stale, bench.now_ms))
+    assert bench.answers[999].wait.item == "21"
+    STARTS.clear()
+
+
+def test_the_replies_to_many_after_commit_steps_cause_few_reviews(monkeypatch):
+    async def mails(tx, _) -> None:
+        for number in range(320):
+            tx.after_commit(stock.perform_mail, Number(n=number), name=f"mail{number}")
+
+    bench = FlowBench(mails)
+    bench.is_checked = False
+    bench.silent = {f"mail{number}" for number in range(320)}
+    bench.submit()
+    review = create_autospec(Deferrals.review, side_effect=Deferrals.review)
+    monkeypatch.setattr(Deferrals, "review", review)
+    for status in (Status.ERROR, Status.ACK):
+        for command in bench.sent[:320]:
+            bench.reply(command, status)
+    assert bench.stored().ended_ms
+    assert 0 < review.call_count <= 2 * STEPS_PER_REPLY + 1

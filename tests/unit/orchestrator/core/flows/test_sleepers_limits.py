@@ -34,7 +34,9 @@ def test_the_cache_closes_the_oldest_functions_beyond_its_limits(monkeypatch) ->
     runs = []
 
     def closed_by_keeping(partition: int, size: int, body: bytes = b"") -> list[int]:
-        begun = SimpleNamespace(transaction=make_id(1, partition, 1, 1), traceparent="")
+        begun = SimpleNamespace(
+            transaction=make_id(1, partition, 1, 1), key=make_id(1, partition, 1, 1), traceparent=""
+        )
         runs.append(Mock(size=size))
         cache.keep(
             begun,
