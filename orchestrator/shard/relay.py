@@ -157,7 +157,8 @@ def _request_of(number: int, command: Command) -> RelayedRequest:
     parent = Parent(command.transaction, command.step, command.traceparent)
     if isinstance(step, StartStep):
         identity = child_identity(parent.transaction, command.identity or parent.transaction, step)
-        parent = msgspec.structs.replace(parent, identity=identity)
+        is_cancelled = step.saga == command.cancelled_series
+        parent = msgspec.structs.replace(parent, identity=identity, is_cancelled=is_cancelled)
         return SubmitRequest(
             number,
             step.key,
@@ -165,7 +166,7 @@ def _request_of(number: int, command: Command) -> RelayedRequest:
             step.input,
             duration_ms=0,
             origin=parent,
-            start_ms=step.at_ms,
+            start_ms=0 if is_cancelled else step.at_ms,
         )
     sender = f"transaction {command.transaction}"
     return SignalRequest(

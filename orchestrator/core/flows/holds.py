@@ -148,6 +148,7 @@ class FlowHolds(HoldDriver[Transaction]):
             rule=failure.rule,
             where=where,
             reason=abort_reason(txn, end),
+            is_own=end.is_own,
         )
 
     def resume_flow(self, txn: Transaction) -> None:

@@ -37,7 +37,8 @@ from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import same_content, without_notes
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import SignalRequest
+from raytx.orchestrator.wire.messages import NO_FIELDS, SignalRequest
+from raytx.orchestrator.wire.pivots import END_OF_SERIES
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, StoredTransaction
 
 # After an event has been held this long, the shard asks the sender to resend it. This avoids
@@ -168,6 +169,8 @@ class Signals:
         records = stored.flow
         if records is None or not begun.is_flow:
             raise _not_a_flow(begun)
+        if request.event == END_OF_SERIES:
+            return NO_FIELDS
         if problem := check_item(request.item):
             raise invalid_input(problem, "item")
         if len(request.body) > EVENT_BYTES_MAX:
