@@ -53,6 +53,8 @@ class RunningCall:
     is_set_aside: bool = False
     # Whether the latest call began early; see `Rejections.is_early`.
     is_early: bool = False
+    # Whether an open circuit breaker has admitted this prepare as a probe.
+    is_probe: bool = False
     # The waiting messages, their arrival times, and how many were reported as in progress.
     waiting: list[Work] = field(default_factory=list)
     since_ms: list[int] = field(default_factory=list)
@@ -191,7 +193,8 @@ class OutsideCalls:
             code = ErrorCode.ABANDONED if pending.is_undone else ""
             why = ""
         calls = 1 if pending.is_undone else max(pending.begun, 1)
-        return working(new, calls, code, why, is_set_aside=pending.is_set_aside)
+        more = {"is_set_aside": pending.is_set_aside, "is_queued": not pending.begun}
+        return working(new, calls, code, why, **more)
 
 
 def undoes_unknown(command: Command, result: object) -> bool:

@@ -1,6 +1,7 @@
 """Tracks whether an external provider is available, judging by the calls of async handlers."""
 
 import time
+from collections import deque
 from collections.abc import Callable
 
 from raytx.actors.runtime.handler_state.cache import LruCache
@@ -11,7 +12,7 @@ from raytx.actors.runtime.providers.call_errors import (
     members_of,
 )
 from raytx.actors.runtime.providers.rate_limits import RateLimit
-from raytx.orchestrator.core.load.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
+from raytx.orchestrator.core.load.circuit_breaker import PROBES, QUIET_PROBES, Breaker, BreakerState
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.statuses import BreakerReport
@@ -27,7 +28,8 @@ class Provider:
     unreachable, times out or answers with a status of 500 or more. Commits and rollbacks continue,
     and a few new prepares probe whether the provider has recovered. Other new prepares wait for
     those probes, because the failures may have been specific to individual requests. The waiting
-    prepares are refused only while the probes keep failing too.
+    prepares are refused only while the probes keep failing too. Retries, and prepares that were
+    already queued, get the probes that new prepares leave unused.
 
     If one transaction keeps failing while others succeed, the provider may just be replaying a
     stored error. That transaction's failures therefore count only until the next successful call.
@@ -47,6 +49,12 @@ class Provider:
         self._answers = 0
         # For each transaction, the value of `_answers` at its first failure.
         self._first_failures: LruCache[str, int] = LruCache(FAILING_MAX)
+        # When the latest probes began.
+        self._probes_ms: deque[int] = deque(maxlen=PROBES)
+
+    @property
+    def is_doubted(self) -> bool:
+        return self._breaker.state is not BreakerState.CLOSED
 
     @property
     def problem(self) -> str:
@@ -73,6 +81,18 @@ class Provider:
     def may_begin(self) -> bool:
         """Whether a new transaction may call the provider; called from the store's thread."""
         return self._breaker.may_begin(self._now_ms())
+
+    def may_call(self, *, is_admitted: bool) -> bool:
+        """Whether a prepare may call now. One that `may_begin` has admitted always may."""
+        # After a success, the earlier failures may have concerned only their own requests.
+        if not self.is_doubted or self._breaker.has_answered:
+            return True
+        now_ms = self._now_ms()
+        recent = [at_ms for at_ms in self._probes_ms if now_ms - at_ms < self._policy.probe_ms]
+        if len(recent) >= PROBES and not is_admitted:
+            return False
+        self._probes_ms.append(now_ms)
+        return True
 
     def answered(self) -> None:
         """Record that the provider was available for a call, even if the call failed otherwise."""

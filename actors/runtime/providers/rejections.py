@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.providers.call_errors import Delay
-from raytx.actors.runtime.providers.turns import Turns
+from raytx.actors.runtime.providers.call_queues import CallQueues
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.orchestrator.retry import RetryPolicy
 
@@ -37,8 +37,8 @@ class Rejections:
     once one of them has succeeded. `SharedLimit` detects an undeclared limit on all calls.
     """
 
-    def __init__(self, turns: Turns, *, has_limit: bool) -> None:
-        self._turns = turns
+    def __init__(self, queues: CallQueues, *, has_limit: bool) -> None:
+        self._queues = queues
         self._has_limit = has_limit
         self._steps: LruCache[Key, _Rejected] = LruCache(STEPS_MAX)
         self._answers = 0
@@ -58,7 +58,7 @@ class Rejections:
         is_singled_out = is_repeat and answers < self._answers
         self._latest = key
         if (delay.is_for_all or self._has_limit) and not is_singled_out:
-            self._turns.pause(delay.ms)
+            self._queues.pause(delay.ms)
             # Other calls go first after the pause, to show whether only this step is limited.
             wait_ms = delay.ms + 1
         else:

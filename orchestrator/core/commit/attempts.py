@@ -5,6 +5,7 @@ from __future__ import annotations
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.policy import after_decision, bugs, deadlines
+from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.not_yet import note_turn, note_wait, polls_since_ms, review_waits
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
@@ -14,7 +15,7 @@ from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import REMIND_MS
+from raytx.orchestrator.retry import REMIND_MS, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
@@ -45,7 +46,7 @@ class Attempts:
         # answering `NotYet`.
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
-            note_wait(txn, progress, reply, self._call.wall_ms)
+            self._on_not_yet(txn, progress, reply)
         elif reply.calls and _is_limited_prepare(reply):
             self._extend_deadline(txn, progress, progress.step.prepare_retry.backoff_ms_max)
         self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
@@ -77,7 +78,16 @@ class Attempts:
         if _is_limited_prepare(reply) and polls_since_ms(txn, progress) is None:
             note_turn(txn, progress, self._call.wall_ms)
             self._extend_deadline(txn, progress, remind_ms)
+        progress.set_queued(is_queued=False)
+        if reply.is_queued and reply.kind is Kind.PREPARE:
+            self.on_queued(txn, progress, remind_ms)
         self._delivery.retry_at(txn, progress, remind_ms)
+
+    def on_queued(self, txn: Transaction, progress: StepProgress, remind_ms: int) -> None:
+        """Record that a prepare waits behind other transactions, which is no outage."""
+        progress.set_queued(is_queued=True)
+        if not views.standing(txn).has_caller:
+            self._extend_deadline(txn, progress, remind_ms)
 
     def on_unfinished(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply that does not acknowledge a commit, rollback or perform."""
@@ -144,6 +154,14 @@ class Attempts:
         else:
             progress.stop_timer()
 
+    def _on_not_yet(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        note_wait(txn, progress, reply, self._call.wall_ms)
+        is_subflow = progress.step.service in txn.subflows.services
+        if reply.kind is Kind.PREPARE and polls_since_ms(txn, progress) and not is_subflow:
+            wait_ms = min(reply.retry_after_ms, RETRY_AFTER_MS_MAX)
+            order = order_facts(txn, self._call)
+            self._call.enforce(txn, deadlines.on_poll(order, progress.first_sent_ms, wait_ms))
+
     def _set_aside(self, txn: Transaction, progress: StepProgress) -> None:
         """Free the room of a step whose wait is no reason to refuse new transactions."""
         progress.stop_awaiting()
@@ -152,7 +170,7 @@ class Attempts:
 
     def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
         order = order_facts(txn, self._call)
-        self._call.enforce(txn, deadlines.on_rate_limit(order, progress.first_sent_ms, wait_ms))
+        self._call.enforce(txn, deadlines.on_queue(order, progress.first_sent_ms, wait_ms))
 
 
 def _is_limited_prepare(reply: Reply) -> bool:

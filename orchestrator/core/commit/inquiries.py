@@ -16,6 +16,7 @@ from raytx.orchestrator.core.locks.locking_steps import (
 )
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.states import Phase, RunState, Trust
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of
@@ -40,8 +41,8 @@ from raytx.orchestrator.wire.records import (
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     """Answer an inquiry about a transaction that is in the shard's memory.
 
-    If the transaction is waiting on `NotYet`, a lock, an operator or the rollback of another step,
-    the answer is an empty prepare, which tells the service that the step is not in doubt.
+    If the transaction is waiting on `NotYet`, in a queue, for an operator or for the rollback of
+    another step, the answer is an empty prepare. It tells the service that nothing is in doubt.
     """
     if txn.decided is not None:
         if not views.may_finish(txn, inquiry.step):
@@ -57,7 +58,8 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
         # The flow has abandoned this step.
         return _identified(_release(inquiry, txn.epoch), txn.begun)
-    if views.is_waiting(txn) or views.waits_for_lock(txn) or txn.run_state is RunState.PARKED:
+    is_queued = views.waits_for_lock(txn) or any(map(_is_queued, txn.steps.values()))
+    if views.is_waiting(txn) or is_queued or txn.run_state is RunState.PARKED:
         return Command(txn.id, inquiry.step, Kind.PREPARE, attempt=0, epoch=txn.epoch, operation="")
     return None
 
@@ -127,6 +129,10 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
         # This answer may make the service repeat a call to its provider.
         first_call_ms=decided.at_ms if kind is Kind.COMMIT and not execution else 0,
     )
+
+
+def _is_queued(progress: StepProgress) -> bool:
+    return progress.is_queued and progress.phase is Phase.SENT
 
 
 def _is_erased_abort(stored: StoredTransaction) -> bool:

@@ -89,6 +89,10 @@ class Votes:
             self._retry(txn, progress, reply)
             self._executions.give_way_if_stalled(txn)
 
+    def on_queued(self, txn: Transaction, progress: StepProgress) -> None:
+        """Handle a locking step that waits for another transaction's lock or connection."""
+        self._attempts.on_queued(txn, progress, progress.step.prepare_retry.attempt_timeout_ms)
+
     def resend(self, txn: Transaction, progress: StepProgress, *, is_unanswered: bool) -> None:
         """Handle the timer of a prepare that has been sent."""
         # A locking step may wait at its service, for a lock or for an earlier step. That is no

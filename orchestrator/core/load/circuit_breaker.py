@@ -88,6 +88,11 @@ class Breaker:
         self._new_left = 0
         self._good_in_row = 0
 
+    @property
+    def has_answered(self) -> bool:
+        """Whether the latest reply that counted was a good one."""
+        return self._good_in_row > 0
+
     def on_good_answer(self, now_ms: int) -> None:
         """Record any reply to a prepare or perform other than "not serving"."""
         if not self.has_failures:

@@ -26,6 +26,7 @@ from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
+from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import Reply, Status
 from raytx.orchestrator.wire.records import Decided
 
@@ -98,6 +99,9 @@ class LockingVotes:
         elif status is Status.WORKING and reply.ticket:
             if reply.ticket > progress.vote.ticket:
                 self._executions.on_wait(txn, progress, reply.lock)
+                # Unlike another program, a transaction keeps a lock only for a limited time.
+                if reply.lock and is_id(reply.lock.holder):
+                    self._votes.on_queued(txn, progress)
                 self._held_keys.on_lock_wait(txn, progress)
         elif not progress.has_voted:
             self._on_transient(txn, execution, progress, reply)

@@ -10,8 +10,8 @@ import pytest
 
 from raytx import App, Call, Flow, RateLimit, RetryPolicy, Service, Tx
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
+from raytx.actors.runtime.providers.call_queues import CallQueues, Claim, Group
 from raytx.actors.runtime.providers.rejections import Rejections
-from raytx.actors.runtime.providers.turns import Claim, Group, Turns
 from raytx.testing import Options, given
 from raytx.testing.simulation.observers.call_rates import CallRates, ServedCalls
 from simulation import generated
@@ -148,7 +148,7 @@ def _forget_longer_pause(self, pause_ms: int) -> None:
         (Rejections, "note", _pause_all, {"tenant_limit_ms": 8_000}, "without a reason"),
         (Rejections, "wait_s", lambda *_: 0, {"tenant_limit_ms": 8_000}, "before its Retry-After"),
         (AsyncCalls, "_claim_of", _one_queue, {"calls_per_s": 1.0}, "whose caller waits"),
-        (Turns, "pause", _forget_longer_pause, {"rate_limited": 0.5}, "during a pause"),
+        (CallQueues, "pause", _forget_longer_pause, {"rate_limited": 0.5}, "during a pause"),
     ],
 )
 def test_generated_schedules_find_an_unfair_service(owner, name, wrong, options, text) -> None:

@@ -24,8 +24,8 @@ from raytx import (
     Tx,
 )
 from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
+from raytx.actors.runtime.providers.call_queues import CallQueues
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
-from raytx.actors.runtime.providers.turns import Turns
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, explore, given, provider_books
@@ -303,8 +303,8 @@ def test_overlapping_calls_expose_a_lookup_before_the_charge() -> None:
 @pytest.mark.parametrize(
     ("owner", "name", "wrong", "text"),
     [
-        (Turns, "_gap_s", lambda *_: 0.0, "exceeded its rate limit"),
-        (Turns, "pause", lambda *_: None, "during a pause"),
+        (CallQueues, "_gap_s", lambda *_: 0.0, "exceeded its rate limit"),
+        (CallQueues, "pause", lambda *_: None, "during a pause"),
         (
             OutsideCalls,
             "has_nothing_to_undo",

@@ -191,7 +191,7 @@ class DirectCall:
         """Let a later attempt get this call's answer."""
         if work.command.attempt >= self._work.command.attempt:
             self._work = work
-        self._core.reply(work, Status.WORKING, is_excused=self.is_queued)
+        self._core.reply(work, Status.WORKING, is_excused=self.is_queued, is_queued=self.is_queued)
 
     def begin(self) -> None:
         """Open the transaction. A first prepare runs and commits within the same job."""

@@ -13,7 +13,7 @@ The oldest flow goes first, with these exceptions:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import Final
 
@@ -58,6 +58,18 @@ class LaneQueue:
 
     def add(self, entry: SqlEntry) -> None:
         if not self.lines.admit(entry):
+            self._push(entry)
+
+    def promote(self, transaction: str) -> None:
+        """Move a transaction's entries to the first queue, because a caller now waits for it."""
+        self.lines.promote(transaction)
+        promoted = [entry for *_, entry in self._last if entry.transaction == transaction]
+        if not promoted:
+            return
+        self._last = [queued for queued in self._last if queued[-1] not in promoted]
+        heapify(self._last)
+        for entry in promoted:
+            entry.has_no_caller = False
             self._push(entry)
 
     def _push(self, entry: SqlEntry) -> None:

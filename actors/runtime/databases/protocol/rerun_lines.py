@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import Final, NamedTuple
 
 from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
@@ -80,6 +80,14 @@ class _Line:
         *_, entry = heappop(heap)
         return entry
 
+    def promote(self, transaction: str) -> None:
+        promoted = [entry for *_, entry in self.without_caller if entry.transaction == transaction]
+        self.without_caller = [one for one in self.without_caller if one[-1] not in promoted]
+        heapify(self.without_caller)
+        for entry in promoted:
+            entry.has_no_caller = False
+            self.add(entry)
+
     def note_win(self, turn: _Turn) -> None:
         has_overlapped = turn.wins_before < self.wins
         self.wins += 1
@@ -130,6 +138,12 @@ class RerunLines:
         entry.slow_row = loss.line.slow_row
         self._lines.setdefault(loss.line, _Line(_turn_ms_max(loss.line))).add(entry)
         return True
+
+    def promote(self, transaction: str) -> None:
+        """Treat a waiting rerun as one with a caller."""
+        loss = self._losses.get(transaction)
+        if loss is not None and loss.line in self._lines:
+            self._lines[loss.line].promote(transaction)
 
     def due(self, now_ms: int) -> Iterator[SqlEntry]:
         """Remove and yield the entries whose turn has come."""

@@ -189,7 +189,8 @@ class Sweeper:
         waiting = entry.next_message if entry and entry.lock else None
         if entry and waiting and _place_of(waiting.command) == _place_of(command):
             return entry.reply_to(command)
-        return ledger.answer(command, Status.WORKING, is_excused=self._core.is_queued(command))
+        is_queued = self._core.is_queued(command)
+        return ledger.answer(command, Status.WORKING, is_excused=is_queued, is_queued=is_queued)
 
     def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
         holders = list(self._core.lanes.by_lane.values())

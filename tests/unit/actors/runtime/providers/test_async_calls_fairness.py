@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import NotYet, RateLimit, RateLimited
-from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
+from raytx.actors.runtime.providers.call_queues import CallQueues, Claim, Group, Slots
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.wire.messages import Command, Kind
@@ -124,7 +124,7 @@ def test_the_rollback_of_a_call_that_was_sent_goes_first() -> None:
 
 
 def test_a_call_that_is_cancelled_as_it_gets_its_turn_frees_its_slot() -> None:
-    turns = Turns(None, Slots(1))
+    turns = CallQueues(None, Slots(1))
     claim = Claim(Group.AWAITED)
 
     async def run() -> bool:

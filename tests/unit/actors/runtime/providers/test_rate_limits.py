@@ -16,8 +16,8 @@ from pydantic import BaseModel
 from raytx import Call, DefiniteError, HttpService, RateLimit, RateLimited, Service
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.call_errors import Delay, requested_delay
+from raytx.actors.runtime.providers.call_queues import CallQueues, Claim, Group, Slots
 from raytx.actors.runtime.providers.provider import Provider, rate_limit_of
-from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.admin.health.diagnosis import advise
@@ -204,7 +204,7 @@ def test_wrong_numbers_are_refused_by_name(wrong) -> None:
 
 
 def test_one_cancelled_call_does_not_reorder_the_queue() -> None:
-    turns = Turns(RateLimit(calls_per_s=1), Slots(100))
+    turns = CallQueues(RateLimit(calls_per_s=1), Slots(100))
     started = []
 
     async def call(number: int) -> None:

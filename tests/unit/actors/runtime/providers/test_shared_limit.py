@@ -8,7 +8,7 @@ import pytest
 from raytx import RateLimit
 from raytx.actors.runtime.providers import shared_limit
 from raytx.actors.runtime.providers.call_errors import is_bad_request
-from raytx.actors.runtime.providers.turns import Claim, Group, Slots
+from raytx.actors.runtime.providers.call_queues import Claim, Group, Slots
 from raytx.orchestrator.wire.messages import Kind
 from unit.actors.runtime.providers.desk import Desk, HttpStatusError, taking
 
@@ -35,7 +35,7 @@ def strict_provider(window_s: int, call_s: float) -> tuple[Desk, list[float]]:
             raise HttpStatusError(retry_after_s=window_s)
 
     desk = Desk(behave)
-    desk.calls._turns._slots = Slots(256)
+    desk.calls._queues._slots = Slots(256)
     return desk, requests
 
 

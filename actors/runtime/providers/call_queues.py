@@ -100,7 +100,7 @@ class Slots:
             self._reserve_free -= change
 
 
-class Turns:
+class CallQueues:
     """Gives each external call of a service its turn; used from one event loop."""
 
     def __init__(self, limit: RateLimit | None, slots: Slots) -> None:
