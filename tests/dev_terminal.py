@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from contextlib import contextmanager, suppress
+from functools import cached_property
 
 import httpx2
 import psutil
@@ -72,9 +73,28 @@ class DevTerminal:
         (self.folder / "saved.tmp").replace(self.folder / name)
         return self.expect(then)
 
-    def http(self, method, path, **options):
-        url = re.search(r"console +(\S+)/", self.text)[1] + path
-        return httpx2.request(method, url, timeout=WAIT_S, trust_env=False, **options)
+    @property
+    def link(self):
+        return re.search(r"console +(\S+)", self.text)[1]
+
+    @cached_property
+    def _cookies(self):
+        """Log in once, as the link does in a browser."""
+        url, _, token = self.link.partition("transactions#token=")
+        with httpx2.Client(base_url=url, timeout=WAIT_S, trust_env=False) as browser:
+            form_token = re.search(r'name="form_token" value="(.*?)"', browser.get("login").text)[1]
+            browser.post("login", data={"form_token": form_token, "who": "ann", "token": token})
+            return dict(browser.cookies)
+
+    def http(self, method, path, *, headers=(), is_stranger=False, **options):
+        url = self.link.partition("/transactions")[0] + path
+        if not is_stranger:
+            token = re.search(r"HTTP API +http://raytx:(\S+)@", self.text)[1]
+            headers = {"Authorization": f"Bearer {token}", **dict(headers)}
+            options["cookies"] = self._cookies
+        return httpx2.request(
+            method, url, headers=dict(headers), timeout=WAIT_S, trust_env=False, **options
+        )
 
     def submit(self, flow, key, route="transactions?wait=0", **data):
         headers = {"Idempotency-Key": key}

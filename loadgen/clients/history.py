@@ -34,6 +34,8 @@ from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
 
 HISTORY_SCHEMA = 1
+# This leaves room for the largest input and results of a transaction.
+LINE_BYTES_MAX = 64 * 1024 * 1024
 BUFFERED_LINES_MAX = 512
 FLUSH_US = 500_000
 # The input field that the checker compares with the log.
@@ -361,7 +363,10 @@ def _lines(path: Path) -> Iterator[Line]:
     decode = msgspec.json.Decoder(Line).decode
     torn = ""
     with path.open("rb") as file:
-        for position, text in enumerate(file, 1):
+        for position, text in enumerate(iter(partial(file.readline, LINE_BYTES_MAX + 1), b""), 1):
+            if len(text) > LINE_BYTES_MAX:
+                problem = f"is longer than {LINE_BYTES_MAX >> 20} MiB"
+                raise invalid_input(f"history: line {position} of {path} {problem}")
             try:
                 line = decode(text)
             except msgspec.DecodeError as error:

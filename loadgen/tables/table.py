@@ -35,6 +35,14 @@ OPEN_QUOTE: Final = "it has a quotation mark that is never closed"
 # The maximum number of lines in one row. A line such as `1","2` closes one quote and opens another,
 # so without this limit every such row would be read to the end of the file.
 _ROW_LINES_MAX = 1_000
+LINE_CHARS_MAX: Final = 1024 * 1024
+# A workbook is read as a whole, and so is a zip archive that comes through a pipe.
+WORKBOOK_BYTES_MAX: Final = 128 * 1024 * 1024
+UNPACKED_WORKBOOK_BYTES_MAX: Final = 1024 * 1024 * 1024
+# How often a file may have been compressed.
+_LAYERS_MAX = 4
+# The lines from which a table's format is detected end once they have this many characters.
+_HEAD_CHARS_MAX = 2 * LINE_CHARS_MAX
 _DIGIT = re.compile(r"\d")
 _LETTER = re.compile(r"[^\W\d_]")
 
@@ -90,7 +98,7 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
     taken: list[str] = []
 
     def take() -> Iterator[str]:
-        for line in chain((first,), islice(lines, _ROW_LINES_MAX - 1)):
+        for line in _limited(chain((first,), lines), _ROW_LINES_MAX, LINE_CHARS_MAX):
             taken.append(line)
             yield line
 
@@ -103,6 +111,16 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
     if any(_is_row(line, cells, separator) for line in taken[1:]):
         return taken, TableRow(number, cells=[], problem=OPEN_QUOTE)
     return taken, TableRow(number, cells)
+
+
+def _limited(lines: Iterable[str], lines_max: int, chars_max: int) -> Iterator[str]:
+    """Yield the first lines, up to and including the one that reaches a limit."""
+    chars = 0
+    for line in islice(lines, lines_max):
+        yield line
+        chars += len(line)
+        if chars >= chars_max:
+            return
 
 
 def _with_escaped_quotes(line: str, separator: str, number: int) -> TableRow | None:
@@ -166,10 +184,10 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
     """
     with ExitStack() as opened:
         file: io.BufferedReader = opened.enter_context(path.open("rb"))
-        while True:
+        for _ in range(_LAYERS_MAX + 1):
             head = file.peek(len(_XZ))
             if head.startswith(_ZIP) and not file.seekable():
-                file = opened.enter_context(io.BufferedReader(io.BytesIO(file.read())))
+                file = opened.enter_context(io.BufferedReader(io.BytesIO(_whole(file))))
             unpack = next(
                 (unpack for magic, unpack in _PACKED.items() if head.startswith(magic)), None
             )
@@ -177,7 +195,19 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
             if inner is None:
                 break
             file = opened.enter_context(io.BufferedReader(opened.enter_context(inner)))
+        else:
+            raise TableError(f"it was compressed more than {_LAYERS_MAX} times: unpack it")
         yield file, head.startswith((_ZIP, _OLE))
+
+
+def _whole(file: io.BufferedReader) -> bytes:
+    data = file.read(WORKBOOK_BYTES_MAX + 1)
+    if len(data) > WORKBOOK_BYTES_MAX:
+        raise TableError(
+            f"a workbook, or an archive in a pipe, may have at most {WORKBOOK_BYTES_MAX >> 20} "
+            "MiB: give the table as a CSV file"
+        )
+    return data
 
 
 def as_text(file: io.BufferedReader, encoding: str | None) -> io.TextIOWrapper:
@@ -219,7 +249,7 @@ def _zstandard(file: io.BufferedReader) -> Any:
 
 
 _PACKED: Final[Mapping[bytes, Callable[[io.BufferedReader], Any]]] = {
-    b"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file),
+    b"\x1f\x8b": lambda file: gzip.GzipFile(fileobj=file, mode="rb"),
     b"BZh": bz2.BZ2File,
     _XZ: lzma.LZMAFile,
     b"\x28\xb5\x2f\xfd": _zstandard,
@@ -235,6 +265,11 @@ def _only_member(file: io.BufferedReader, opened: ExitStack) -> Any:
         if not name.endswith("/") and not name.startswith("__MACOSX/")
     ]
     if "[Content_Types].xml" in names or "mimetype" in names:
+        if sum(member.file_size for member in archive.infolist()) > UNPACKED_WORKBOOK_BYTES_MAX:
+            raise TableError(
+                f"it is a workbook of more than {UNPACKED_WORKBOOK_BYTES_MAX >> 20} MiB when "
+                "unpacked: give the table as a CSV file"
+            )
         file.seek(0)
         return None
     if len(names) != 1:
@@ -294,10 +329,10 @@ def open_tables(path: Path, form: TableFormat) -> Iterator[Sequence[Table]]:
     """
     with open_table_file(path) as (file, is_workbook):
         if is_workbook:
-            yield _sheets(file.read(), form.sheet)
+            yield _sheets(_whole(file), form.sheet)
         else:
             with as_text(file, form.encoding) as text:
-                yield _texts(text)
+                yield _texts(_lines_of(text))
 
 
 def is_missing(cell: str) -> bool:
@@ -342,8 +377,18 @@ def counts_up(rows: Sequence[TableRow]) -> bool:
     )
 
 
-def _texts(text: io.TextIOWrapper) -> list[Table]:
-    head = list(islice(text, HEAD_LINES))
+def _lines_of(text: io.TextIOWrapper) -> Iterator[str]:
+    for number, line in enumerate(iter(partial(text.readline, LINE_CHARS_MAX + 1), ""), 1):
+        if len(line) > LINE_CHARS_MAX:
+            raise TableError(
+                f"line {number} has more than {LINE_CHARS_MAX} characters: put each row on a "
+                "line of its own"
+            )
+        yield line
+
+
+def _texts(text: Iterator[str]) -> list[Table]:
+    head = list(_limited(text, HEAD_LINES, _HEAD_CHARS_MAX))
     first = 1
     separators = list(SEPARATORS)
     # Excel files may name their separator in a directive on the first line.

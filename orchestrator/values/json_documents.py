@@ -27,7 +27,7 @@ from pydantic import BaseModel
 from pydantic_core import PydanticCustomError, SchemaSerializer, ValidationError, to_jsonable_python
 from pydantic_core.core_schema import plain_serializer_function_ser_schema
 
-from raytx.orchestrator.errors import DefiniteError, invalid_input
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_deeper
 from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.readers import fail_fast_reader, input_reader
@@ -37,6 +37,9 @@ from raytx.orchestrator.values.text_files import compression_of, encoding_of
 from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
 
 DOCUMENT_CHARS_MAX = 64 * 1024 * 1024
+# A parsed value takes up to a hundred times the memory of its text, and a list or object the most.
+VALUES_MAX = 1_000_000
+COLLECTIONS_MAX = 250_000
 _CHUNK_BYTES = 256 * 1024
 # Whitespace includes the byte-order mark, which appears between documents in concatenated files,
 # and U+001E, which RFC 7464 puts before each document.
@@ -78,7 +81,7 @@ def read_documents(stream: IO[bytes]) -> Iterator[Document]:
 
 
 def read_document(data: bytes) -> Any:
-    """Parse exactly one document; like `read_documents`, it raises E_INVALID_INPUT."""
+    """Parse exactly one document, or raise E_INVALID_INPUT or E_TOO_LARGE."""
     text = _Text(io.BytesIO(data))
     if not text.next():
         raise _invalid_json(text.line, "the input contains no JSON")
@@ -398,6 +401,7 @@ class _Text:
             if self._invalid:
                 invalid, problem = self._invalid
                 raise _invalid_json(self.line, f"{_path_to(invalid, value)}{problem}")
+            self._check_parts(end)
             self._advance(end)
             return value
 
@@ -414,9 +418,25 @@ class _Text:
                 self.line, f"a document has more than {DOCUMENT_CHARS_MAX} characters: split it"
             )
         before = len(self._text)
+        self._check_parts(before)
         while len(self._text) == before and not self._ended:
             self._decode(self._stream.read(max(_CHUNK_BYTES, before)))
         return len(self._text) > before
+
+    def _check_parts(self, end: int) -> None:
+        """Refuse the current document if it has too many parts, given its text up to `end`."""
+        if end - self._at <= COLLECTIONS_MAX:
+            return
+        collections = commas = 0
+        for piece in _outside_strings(self._text[self._at : end]):
+            collections += piece.count("[") + piece.count("{")
+            commas += piece.count(",")
+        if collections > COLLECTIONS_MAX or commas >= VALUES_MAX:
+            raise DefiniteError(
+                ErrorCode.TOO_LARGE,
+                f"line {self.line}: a document may have at most {VALUES_MAX} values, and "
+                f"{COLLECTIONS_MAX} lists and objects: split it",
+            )
 
     def _decode(self, data: bytes) -> None:
         self._ended = not data
@@ -499,6 +519,16 @@ _REMEDIES = {
     "Expecting value": "expected a value: a number, a string in double quotes, true, false, null, "
     "[ or {",
 }
+
+
+def _outside_strings(text: str) -> Iterator[str]:
+    """Yield a JSON text without its strings, in pieces that need little memory."""
+    text = text.replace("\\\\", "").replace('\\"', "")
+    quotes = 0
+    for start in range(0, len(text), _CHUNK_BYTES):
+        parts = text[start : start + _CHUNK_BYTES].split('"')
+        yield "".join(parts[quotes % 2 :: 2])
+        quotes += len(parts) - 1
 
 
 def _path_to(part: Any, value: Any) -> str:

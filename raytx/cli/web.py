@@ -5,7 +5,6 @@ The server keeps no access log, and never logs tokens or request bodies.
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import importlib.util
 import os
@@ -14,7 +13,6 @@ import signal
 import socket
 import ssl
 import sys
-import webbrowser
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
@@ -24,6 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from raytx.admin.deployed import existing
+from raytx.cli.login_links import console_link, docs_link, opened_in_browser, shown_link
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_to_run, option
 from raytx.deploy.code_copy import prefer_deployed_code
 from raytx.deploy.connection.attachment import app_path_at
@@ -33,6 +32,7 @@ from raytx.orchestrator.extras import install_extra
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
+from raytx.web_safety.token_file import API_TOKEN_FILE, CONSOLE_TOKEN_FILE, AccessToken
 
 if TYPE_CHECKING:
     from raytx.console.charts import Point
@@ -41,22 +41,21 @@ if TYPE_CHECKING:
 CONSOLE_PORT_DEFAULT = 8300
 CONSOLE_CONNECTIONS_MAX = 100
 CONSOLE_SHUTDOWN_S_MAX = 3
-TOKEN_FILE = "console.token"  # noqa: S105 - a name
 # The packages that the `console` extra installs.
-CONSOLE_PACKAGES = ("itsdangerous", "jinja2", "starlette", "uvicorn")
+CONSOLE_PACKAGES = ("httptools", "itsdangerous", "jinja2", "starlette", "uvicorn")
 API_PORT_DEFAULT = 8400
 API_CONNECTIONS_MAX = 10_000
 API_SHUTDOWN_S_MAX = 15
 TOKEN_VARIABLE = "RAYTX_TOKEN"  # noqa: S105 - a name
 SECRET_VARIABLE = "RAYTX_WEBHOOK_SECRET"  # noqa: S105 - a name
 # The packages that the `serve` extra installs.
-API_PACKAGES = ("httpx2", "itsdangerous", "jinja2", "starlette", "uvicorn")
+API_PACKAGES = ("httpx2", *CONSOLE_PACKAGES)
 
 Host = Annotated[
     str,
     typer.Option(
         help="Address to listen on; by default only this machine can connect. Other addresses "
-        "need a token."
+        "need a token that you supply."
     ),
 ]
 Port = Annotated[
@@ -65,12 +64,18 @@ Port = Annotated[
 TokenFile = Annotated[
     Path | None,
     option(
-        "FILE", f"File with a bearer token for all but redrives; defaults to ${TOKEN_VARIABLE}."
+        "FILE",
+        f"File with a bearer token for all but redrives; defaults to ${TOKEN_VARIABLE}, or else to "
+        f"a generated {API_TOKEN_FILE}.",
     ),
+]
+Login = Annotated[
+    bool,
+    typer.Option(help="Require a token. --no-login admits every local user, on loopback only."),
 ]
 TokensFile = Annotated[Path | None, option("FILE", "TOML file of tokens with limited rights.")]
 AllowedHosts = Annotated[
-    list[str] | None, option("NAME", "Host name to accept without a token; repeatable.")
+    list[str] | None, option("NAME", "Host name to accept with --no-login; repeatable.")
 ]
 AllowedOrigins = Annotated[
     list[str] | None,
@@ -131,9 +136,7 @@ def console(
     open_browser: Annotated[
         bool, typer.Option("--open", help="Open the console in a browser.")
     ] = False,
-    login: Annotated[
-        bool, typer.Option("--login", help="Require the token on loopback too.")
-    ] = False,
+    login: Login = True,
     new_token: Annotated[
         bool, typer.Option("--new-token", help="Generate a new token and revoke the old one.")
     ] = False,
@@ -149,6 +152,7 @@ def console(
     Example: raytx console --data orders --open
     """
     check_packages("console", CONSOLE_PACKAGES)
+    _check_login(host, login=login)
     place = existing(data)
     check_certificate(certificate, private_key)
     from raytx.console import succession  # noqa: PLC0415 - only this command needs it
@@ -159,6 +163,7 @@ def console(
         # The server closes its socket, but connections must still be queued for a successor.
         listener.dup() as served,
         closing(succession.ReleaseWatch(place)) as watch,
+        ExitStack() as stack,
     ):
         server = WebServer(host, served, certificate, private_key)
         login = login or new_token
@@ -167,14 +172,17 @@ def console(
         if before:
             access = replace(access, secret=before.secret, ended_s=before.ended_s)
         else:
-            typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
-            _print_token(access, place)
+            link = console_link(server.url, access.token) if access.token else server.url
+            shown = shown_link(server.url, link)
+            typer.echo(f"console of {place.data}: {shown}  (press Ctrl-C to stop)")
+            _print_token_file(access)
             if open_browser:
-                webbrowser.open(server.url)
+                stack.enter_context(opened_in_browser(link, place.path))
         path = app_path_at(place, app, str(context.obj))
         points = before.points if before else []
         points = _run_console(place, path, access, server, points, until=watch.changed.is_set)
         if watch.changed.is_set():
+            stack.close()
             succession.pass_on(
                 succession.Inheritance(listener.fileno(), access.secret, access.ended_s, points)
             )
@@ -195,7 +203,7 @@ def _access(
     on_loopback = is_loopback(address)
     own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), server.host]
     needs_token = login or not on_loopback
-    token = security.AccessToken(place.path / TOKEN_FILE, renew=new_token) if needs_token else None
+    token = AccessToken(place.path / CONSOLE_TOKEN_FILE, renew=new_token) if needs_token else None
     return security.Access(
         token=token,
         names=frozenset(name.lower() for name in ("localhost", *own, *names)),
@@ -205,15 +213,17 @@ def _access(
     )
 
 
-def _print_token(access: Access, place: Place) -> None:
+def _check_login(host: str, *, login: bool) -> None:
+    if not login and not is_loopback(host):
+        raise config_error(
+            f"--no-login: other machines can reach --host {host}, so leave out one of these options"
+        )
+
+
+def _print_token_file(access: Access) -> None:
     if access.token is None:
         return
-    path = place.path / TOKEN_FILE
-    typer.echo(
-        f"token: {access.token.text}  (printed only once; it is stored in {path})"
-        if access.token.is_new
-        else f"the token is in {path}"
-    )
+    typer.echo(f"the token is in {access.token.path}")
     if access.any_address and not access.over_tls:
         typer.echo(
             "warning: token and pages are sent unencrypted: use --certificate and --private-key, "
@@ -264,6 +274,7 @@ def serve(
     port: Port = API_PORT_DEFAULT,
     token_file: TokenFile = None,
     tokens: TokensFile = None,
+    login: Login = True,
     allow_host: AllowedHosts = None,
     allow_origin: AllowedOrigins = None,
     path_prefix: PathPrefix = "",
@@ -287,6 +298,7 @@ def serve(
     """
     check_packages("serve", API_PACKAGES)
     check_certificate(certificate, private_key)
+    _check_login(host, login=login)
     token = _token(token_file, host, is_optional=tokens is not None)
     urls = _by_saga("--webhook", "URLs", webhook or [])
     secret = _webhook_secret(webhook_secret_file or [])
@@ -304,9 +316,11 @@ def serve(
         client = connect(place.path, app=path, address=address, start=start)
         # Each HTTP caller has had its own answer, so its request does not fail this command.
         stack.callback(client._close_and_log)  # noqa: SLF001 - not public
+        needs_token = login and token is None and limited is None
+        generated = AccessToken(place.path / API_TOKEN_FILE) if needs_token else None
         api = create_app(
             client,
-            token=token,
+            token=generated.text if generated else token,
             allowed_hosts=allow_host or [],
             webhooks=urls,
             webhook_secret=secret,
@@ -315,19 +329,23 @@ def serve(
             tokens=limited,
         )
         server = WebServer(host, listener, certificate, private_key)
-        if _run_api(api, place, server, path_prefix, until=lambda: client._connection.has_failed):  # noqa: SLF001 - not public
+        _introduce_api(place, server.url + path_prefix.lstrip("/"), generated)
+        if _run_api(api, server, until=lambda: client._connection.has_failed):  # noqa: SLF001 - not public
             raise unreachable_error(
                 f"this server has lost the deployment on {place.data} for good (see "
                 f"{place.path}/logs): start the server again"
             )
 
 
-def _run_api(
-    api: Any, place: Place, server: WebServer, path_prefix: str, *, until: Callable[[], bool]
-) -> bool:
-    typer.echo(
-        f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
-    )
+def _introduce_api(place: Place, url: str, generated: AccessToken | None) -> None:
+    typer.echo(f"HTTP API of {place.data}: {url}  (press Ctrl-C to stop)")
+    if generated:
+        docs = f"{url.rstrip('/')}/docs"
+        typer.echo(f"its routes: {shown_link(docs, docs_link(docs, generated))}")
+        typer.echo(f"the token is in {generated.path}")
+
+
+def _run_api(api: Any, server: WebServer, *, until: Callable[[], bool]) -> bool:
     # Everything loaded so far is permanent, so the garbage collector can skip it.
     gc.collect()
     gc.freeze()
@@ -348,7 +366,7 @@ def token_in_environment() -> str | None:
 
 
 def _token(file: Path | None, host: str, *, is_optional: bool) -> str | None:
-    """Return the token that has every right. It is always optional on a loopback address."""
+    """Return the supplied token that has every right. On loopback, there need not be one."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)
     if token is not None and not token.isprintable():
         raise config_error(
@@ -453,8 +471,10 @@ def run_server(
     of sockets that the application opens itself, which count against the open-file limit. The
     server also shuts down once `until` returns True, in which case the result is True.
     """
-    # Import this lazily, because only `console` and `serve` need it.
+    # Import these lazily, because only `console` and `serve` need them.
     import uvicorn  # noqa: PLC0415
+
+    from raytx.web_safety.bounded_http import bounded_protocol  # noqa: PLC0415
 
     class Server(uvicorn.Server):
         async def on_tick(self, counter: int) -> bool:
@@ -467,7 +487,8 @@ def run_server(
     served_max, sockets_max = connection_limits(connections_max, outgoing_max)
     config = uvicorn.Config(
         app,
-        http=_bounded_protocol(sockets_max),
+        http=bounded_protocol(sockets_max),
+        ws="none",
         log_level="warning",
         access_log=False,
         server_header=False,
@@ -507,19 +528,3 @@ def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
             err=True,
         )
     return served_max, sockets_max
-
-
-def _bounded_protocol(sockets_max: int) -> Any:
-    """Limit the number of accepted connections.
-
-    Uvicorn's own limit answers excess connections with 503, but still accepts all of them.
-    """
-    from uvicorn.protocols.http.auto import AutoHTTPProtocol  # noqa: PLC0415 - an extra
-
-    class BoundedProtocol(AutoHTTPProtocol):  # type: ignore[misc, valid-type]
-        def connection_made(self, transport: asyncio.Transport) -> None:
-            super().connection_made(transport)
-            if len(self.connections) > sockets_max:
-                transport.abort()
-
-    return BoundedProtocol

@@ -2,16 +2,15 @@
 
 `Guard` checks every request before a page sees it, and adds security headers to every response.
 
-A login lasts 12 hours, or until the console is restarted.
+A login lasts 12 hours, or until the console is restarted. A login link has the token in its
+fragment, from which `console.js` fills in the login form.
 """
 
 import hmac
 import secrets
 import time
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import dataclass, field
-from pathlib import Path
 from urllib.parse import parse_qsl, quote, urlsplit
 
 from starlette.datastructures import MutableHeaders, QueryParams
@@ -20,11 +19,10 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+from raytx.orchestrator.errors import invalid_input
 from raytx.web_safety.hosts import WRONG_HOST, is_own_host
 from raytx.web_safety.pages import HEADERS
+from raytx.web_safety.token_file import AccessToken
 
 SESSION_S = 12 * 3_600
 NAME_LENGTH_MAX = 64
@@ -35,11 +33,11 @@ FIELDS_MAX = 2_000
 LOGIN_PATH = "/login"
 STATIC_PREFIX = "/static/"
 _TOKEN_BYTES = 32
-_RENEW = "`raytx console --new-token`"
 _RELOAD_PAGE = """<!doctype html><html lang="en"><meta charset="utf-8">
 <meta http-equiv="refresh" content="0">
 <link rel="icon" href="/static/icon.svg"><title>raytx console</title>
-<p>Loading. If nothing happens, reload this page.</p></html>"""
+<script src="/static/console.js" defer></script>
+<p id="reloading">Loading. If nothing happens, reload this page.</p></html>"""
 
 
 class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a failure
@@ -50,39 +48,6 @@ class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a f
         self.status = status
         self.problem = problem
         self.remedy = remedy
-
-
-class AccessToken:
-    """The login secret, which is kept in a file with mode 0600.
-
-    A new token is written if the file is missing or a renewal is requested.
-
-    If `is_new` is true, the caller must show the token to the user. Raises E_DATA_DIR if the file
-    is unusable or readable by other users.
-    """
-
-    def __init__(self, path: Path, *, renew: bool = False) -> None:
-        try:
-            self.is_new = renew or not path.is_file()
-            if self.is_new:
-                path.unlink(missing_ok=True)
-                # This creates the file with mode 0600.
-                with closing(REAL_FILES.open(path, create=True)) as file:
-                    file.write(secrets.token_urlsafe(_TOKEN_BYTES).encode(), 0)
-            elif path.stat().st_mode & 0o077:
-                raise _unusable(
-                    path, f"other users can read this token, so replace it with {_RENEW}"
-                )
-            self.text = read_text(path).strip()
-        except (OSError, UnreadableFileError) as error:
-            raise _unusable(
-                path, f"the console's token cannot be read or written: {error}"
-            ) from None
-        if len(self.text) < _TOKEN_BYTES:
-            raise _unusable(path, f"the file has no token, so create one with {_RENEW}")
-
-    def matches(self, text: str) -> bool:
-        return hmac.compare_digest(text.strip().encode(), self.text.encode())
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +234,3 @@ def _with_headers(request: Request, send: Send) -> Send:
         await send(message)
 
     return send_with_headers
-
-
-def _unusable(path: Path, problem: str) -> DefiniteError:
-    return DefiniteError(ErrorCode.DATA_DIR, f"{path}: {problem}")

@@ -6,6 +6,7 @@ prefix too, as with `/v1`, the proxy must forward the full path, such as `/v1/v1
 
 import hmac
 import re
+from base64 import b64decode
 from collections.abc import Iterable
 from functools import lru_cache, partial
 from http import HTTPStatus
@@ -72,11 +73,23 @@ class HttpAccess:
             return _UNLIMITED
         kind, _, given = request.headers.get("authorization", "").partition(" ")
         sent = given.strip().encode() if kind.lower() == "bearer" else b""
-        for secret, caller in self._callers.items():
-            if hmac.compare_digest(sent, secret):
-                return caller
+        if caller := self._caller_with(sent):
+            return caller
         problem = "the token is missing or wrong: send the header Authorization: Bearer TOKEN"
         raise _denied(HTTPStatus.UNAUTHORIZED, "Authorization", problem)
+
+    def may_read_docs(self, request: Request) -> bool:
+        """Accept any token, also as the password for which a browser asks its user.
+
+        No other route accepts a password, because a browser would add it to other sites' requests.
+        """
+        kind, _, given = request.headers.get("authorization", "").partition(" ")
+        sent = _password_in(given) if kind.lower() == "basic" else given.strip().encode()
+        return not self._callers or self._caller_with(sent) is not None
+
+    def _caller_with(self, sent: bytes) -> Caller | None:
+        known = self._callers.items()
+        return next((caller for secret, caller in known if hmac.compare_digest(sent, secret)), None)
 
     def _check_origin(self, request: Request) -> None:
         """Refuse requests that a web site sends through a browser on this machine."""
@@ -109,6 +122,13 @@ def _callers_by_secret(token: str | None, tokens: Iterable[Token] | None) -> dic
     if tokens is not None and not callers:
         raise config_error("tokens: the list is empty: give at least one Token, or omit the list")
     return callers
+
+
+def _password_in(credentials: str) -> bytes:
+    try:
+        return b64decode(credentials).partition(b":")[2]
+    except ValueError:
+        return b""
 
 
 def _denied(status: int, header: str, problem: str) -> RequestError:

@@ -257,6 +257,8 @@ def json_of(body: bytes) -> Any:
         if compression_of(body) == "gzip":
             problem = f"the body is compressed: send {ENCODING_HEADER}: gzip"
     except DefiniteError as error:
+        if error.code == ErrorCode.TOO_LARGE:
+            raise
         problem = f"the body is not JSON: {error.message}"
     raise RequestError(HTTPStatus.BAD_REQUEST, problem)
 

@@ -1,1 +1,1 @@
-"""Code shared by the console and the HTTP API: host name checks and safe HTML pages."""
+"""Code shared by the console and the HTTP API: tokens, limits, host checks and safe pages."""

@@ -1,6 +1,7 @@
 """Templates that escape all text, and the security headers of HTML pages."""
 
 import json
+import shlex
 from functools import partial
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
@@ -30,4 +31,5 @@ def templates_of(package: str) -> Environment:
         auto_reload=False,
     )
     templates.filters["pretty"] = partial(json.dumps, indent=2, ensure_ascii=False, default=str)
+    templates.filters["shell"] = shlex.quote
     return templates

@@ -247,6 +247,7 @@ def pages(raytx: Raytx) -> list[str]:
         "-m",
         "raytx.cli.main",
         "console",
+        "--no-login",
         "--data",
         str(raytx.data),
         "--port",

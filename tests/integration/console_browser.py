@@ -34,17 +34,19 @@ def follow(locator):
 
 
 @contextmanager
-def running_console(data):
-    """Run the command `raytx console`; yields its address."""
+def running_console(data, *options):
+    """Run `raytx console`, without a login unless an option asks for one; yields its address."""
     command = [
         sys.executable,
         "-m",
         "raytx.cli.main",
         "console",
+        "--no-login",
         "--port",
         "0",
         "--data",
         str(data),
+        *options,
     ]
     with ChildProcess(command, stdout=subprocess.PIPE, text=True) as process:
         try:

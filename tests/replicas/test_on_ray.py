@@ -67,7 +67,8 @@ def raytx(*words):
 
 @contextmanager
 def web_server(*words):
-    with ChildProcess([*RAYTX, *words, "--port", "0"], stdout=subprocess.PIPE, text=True) as server:
+    command = [*RAYTX, *words, "--no-login", "--port", "0"]
+    with ChildProcess(command, stdout=subprocess.PIPE, text=True) as server:
         url = re.search(r"http://\S+", server.stdout.readline())[0]
         with httpx2.Client(base_url=url, trust_env=False, timeout=WAIT_S) as http:
             yield server, http

@@ -1,5 +1,6 @@
 """One run of the app under `raytx dev`, from its import until the next save."""
 
+import hashlib
 import logging
 import os
 import secrets
@@ -21,6 +22,7 @@ from raytx.cli.dev.folder import DevFolder
 from raytx.cli.dev.fresh_start import start_afresh, supplied_databases
 from raytx.cli.dev.outside_files import imported_from_outside
 from raytx.cli.dev.terminal import OrderLines, WarningLines, name_orders, say
+from raytx.cli.login_links import console_link, docs_link, shown_link
 from raytx.cli.options import DATA_DEFAULT
 from raytx.cli.web import CONSOLE_CONNECTIONS_MAX, WebServer, run_server, token_in_environment
 from raytx.client.client import Client
@@ -41,6 +43,7 @@ from raytx.orchestrator.values.redaction import redact
 from raytx.project.env_file import load_env
 from raytx.project.settings import Project, env_path_here, read_project, require_app
 from raytx.serve.app import create_app
+from raytx.web_safety.token_file import API_TOKEN_FILE, CONSOLE_TOKEN_FILE, AccessToken
 
 if TYPE_CHECKING:
     from raytx.cli.dev.databases import DevDatabases
@@ -54,13 +57,22 @@ _NOT_RUNNING: Final = "The app is not running. The terminal of `raytx dev` says 
 
 @dataclass(frozen=True)
 class DevRun:
-    """What all runs of the app share. `secret` lets the console's forms outlast a restart."""
+    """What all runs of the app share. `secret` lets logins and forms outlast a restart."""
 
     folder: DevFolder
     server: WebServer
     app: str | None
     schema: Path | None
+    needs_login: bool = True
     secret: str = field(default_factory=secrets.token_urlsafe)
+
+    def console_token(self) -> AccessToken | None:
+        return AccessToken(self.folder.path / CONSOLE_TOKEN_FILE) if self.needs_login else None
+
+    def generated_api_token(self) -> AccessToken | None:
+        """Return the API's token, unless the shell or `.env` supplies one."""
+        is_needed = self.needs_login and token_in_environment() is None
+        return AccessToken(self.folder.path / API_TOKEN_FILE) if is_needed else None
 
 
 def run_app(run: DevRun, *, is_fresh: bool) -> None:
@@ -159,12 +171,26 @@ def _databases(folder: DevFolder, project: Project, feature: str) -> "DevDatabas
 
 def _introduce(run: DevRun, app: App, databases: list[str]) -> None:
     """Print the addresses and examples, unless the previous run has printed the same."""
-    # The overview's totals are reset by every save, so link to the list of orders.
-    addresses = f"console   {run.server.url}transactions", f"HTTP API  {run.server.url}docs"
-    text = "\n".join([*addresses, *databases, *_examples(run.folder, app)])
-    if text != run.folder.notes().introduction:
-        run.folder.note(introduction=text)
+    text = "\n".join([*_addresses(run), *databases, *_examples(run.folder, app)])
+    # The text may contain tokens, which belong in their own files only.
+    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()
+    if digest != run.folder.notes().introduction:
+        run.folder.note(introduction=digest)
         say(text)
+
+
+def _addresses(run: DevRun) -> Iterator[str]:
+    # The overview's totals are reset by every save, so link to the list of orders.
+    console = f"{run.server.url}transactions"
+    docs = f"{run.server.url}docs"
+    if console_token := run.console_token():
+        console = shown_link(console, console_link(console, console_token))
+    if api_token := run.generated_api_token():
+        docs = shown_link(docs, docs_link(docs, api_token))
+    yield f"console   {console}"
+    yield f"HTTP API  {docs}"
+    if tokens := list(filter(None, (console_token, api_token))):
+        yield "tokens    " + ", ".join(str(run.folder.typed / token.path.name) for token in tokens)
 
 
 def _examples(folder: DevFolder, app: App) -> Iterator[str]:
@@ -198,11 +224,12 @@ def _open(folder: DevFolder, client: Client) -> None:
 def _serve(run: DevRun, client: Client, path: str) -> None:
     place = run.folder.place
     failures = list[str]()
-    api = create_app(client, token=token_in_environment())
+    generated = run.generated_api_token()
+    api = create_app(client, token=generated.text if generated else token_in_environment())
     port = run.server.listener.getsockname()[1]
-    cookie = f"raytx_console_{port}"
+    access = Access(run.console_token(), cookie=f"raytx_console_{port}", secret=run.secret)
     connection = ConsoleConnection(place)
-    console = build_site(Queries(place, path), connection, Access(cookie=cookie, secret=run.secret))
+    console = build_site(Queries(place, path), connection, access)
 
     async def site(scope: Scope, receive: Receive, send: Send) -> None:
         is_api = scope["type"] == "lifespan" or scope["path"].startswith(_API_PATHS)

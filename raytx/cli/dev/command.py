@@ -7,7 +7,15 @@ import typer
 
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.options import DATA_DEFAULT, option, parse_directory
-from raytx.cli.web import API_PACKAGES, API_PORT_DEFAULT, Port, WebServer, check_packages, listen
+from raytx.cli.web import (
+    API_PACKAGES,
+    API_PORT_DEFAULT,
+    Login,
+    Port,
+    WebServer,
+    check_packages,
+    listen,
+)
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.project.settings import read_project, require_app
@@ -32,6 +40,7 @@ def dev(
     fresh: Annotated[
         bool, typer.Option("--fresh", help="Delete the orders, state and private databases first.")
     ] = False,
+    login: Login = True,
 ) -> None:
     """Run an app for development, with the console and the HTTP API; restart it on every save.
 
@@ -49,5 +58,5 @@ def dev(
 
     folder = DevFolder(parse_directory(data, "--data"))
     with folder.claim() as lock, listen(_HOST, port) as listener:
-        run = DevRun(folder, WebServer(_HOST, listener), app, schema)
+        run = DevRun(folder, WebServer(_HOST, listener), app, schema, needs_login=login)
         Reloader(run, lock, is_fresh=fresh).run()

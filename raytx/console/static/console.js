@@ -1,15 +1,33 @@
-// Pages work without this script. It stores the browser's time zone for the server, and reloads
-// the element with data-live every so many milliseconds.
+// Pages work without this script. It stores the browser's time zone for the server, logs in with
+// the token of a login link, and reloads the element with data-live every so many milliseconds.
 "use strict";
 (() => {
-  const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
-  const cookie = `raytx_zone=${zone}`;
-  const isStored = () => document.cookie.split("; ").includes(cookie);
-  if (zone && !isStored()) {
+  // Returns whether the server has rendered the times of another zone.
+  function storeZone() {
+    const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
+    const cookie = `raytx_zone=${zone}`;
+    const isStored = () => document.cookie.split("; ").includes(cookie);
+    if (!zone || isStored()) return false;
     document.cookie = `${cookie}; path=/; max-age=31536000; SameSite=Strict`;
-    // The server has rendered the times of another zone
-    if (isStored() && zone !== document.documentElement.dataset.zone) location.reload();
+    return isStored() && zone !== document.documentElement.dataset.zone;
   }
+
+  function followLoginLink() {
+    const token = new URLSearchParams(location.hash.slice(1)).get("token");
+    if (!token) return;
+    // Some browsers ignore a meta refresh at an address with a fragment.
+    if (document.getElementById("reloading")) return location.reload();
+    history.replaceState(null, "", location.pathname + location.search);
+    const field = document.getElementById("token");
+    if (!field) return;
+    field.value = token;
+    field.form.elements.who.value ||= "console";
+    field.form.submit();
+  }
+
+  if (storeZone()) location.reload();
+  else followLoginLink();
+  addEventListener("hashchange", followLoginLink);
 })();
 (() => {
   const area = document.querySelector("[data-live]");

@@ -16,10 +16,13 @@ from integration.console_browser import (
     follow,
     opened_page,
     running_browser,
+    running_console,
 )
+from raytx.cli import login_links
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.web_safety.token_file import AccessToken
 from unit.console.site import ConsoleSite, status_of, transaction_id, usual_records, write_log
 
 pytest.importorskip(
@@ -163,3 +166,29 @@ def test_long_texts_and_dates_fit_a_phone(site, address, browser):
         for path in ("/", "/transactions", f"/transactions/{transaction_id(2)}", "/parked"):
             page.goto(path)
             assert page.evaluate("document.documentElement.scrollWidth") <= PHONE["width"], path
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Africa/Nairobi"])
+def test_the_link_logs_in_and_leaves_the_token_nowhere(browser, site, zone, monkeypatch):
+    data = site.directory.path
+    with running_console(data, "--login") as url:
+        token = AccessToken(data / "console.token")
+        link = login_links.console_link(f"{url}transactions", token)
+        opened = []
+        monkeypatch.setattr(login_links.webbrowser, "open", opened.append)
+        with login_links.opened_in_browser(link, data):
+            for start in link, *opened:
+                with browser.new_context(timezone_id=zone) as context:
+                    requests = []
+                    context.on("request", requests.append)
+                    # The second page has a session already.
+                    for page in context.new_page(), context.new_page():
+                        page.goto(start, wait_until="commit")
+                        expect(page.get_by_role("button", name="Log out")).to_be_visible()
+                        expect(page).to_have_url(f"{url}transactions")
+                    sent = [(one.url.partition("#")[0], one.all_headers()) for one in requests]
+                    assert token.text not in str(sent)
+        with browser.new_context() as context:
+            page = context.new_page()
+            page.goto(f"{url}transactions#token=wrong", wait_until="commit")
+            expect(page.get_by_role("alert")).to_contain_text("Wrong token")

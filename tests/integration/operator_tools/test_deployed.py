@@ -50,7 +50,7 @@ def test_the_console_follows_a_deploy_and_keeps_its_sessions(releases: Releases)
     with ChildProcess(command, stdout=subprocess.PIPE, text=True) as console:
         try:
             url = re.search(r"http://\S+", console.stdout.readline())[0]
-            token = console.stdout.readline().split()[1]
+            token = (releases.place.path / "console.token").read_text()
             headers = {"Connection": "close"}
             with httpx2.Client(
                 base_url=url, headers=headers, timeout=WAIT_S, trust_env=False

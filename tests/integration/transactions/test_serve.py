@@ -60,7 +60,9 @@ def running_api(shop: Shop, *options: str) -> Iterator[tuple[httpx2.Client, Call
         assert process.stdout is not None
         try:
             url = re.search(r"http://\S+", process.stdout.readline())[0]
-            with httpx2.Client(base_url=url, timeout=WAIT_S) as http:
+            token = (shop.deployment.data_dir / "api.token").read_text()
+            headers = {"Authorization": f"Bearer {token}"}
+            with httpx2.Client(base_url=url, headers=headers, timeout=WAIT_S) as http:
                 yield http, process.terminate
         finally:
             process.terminate()

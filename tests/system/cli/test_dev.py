@@ -61,10 +61,13 @@ def test_each_mistake_is_shown_once_and_the_next_save_recovers(project):
     with dev_terminal(folder) as dev:
         dev.expect(RUNNING)
         assert [dev.http("GET", path).status_code for path in ("/", "/docs")] == [200, 200]
-        for path in "/", "/v1/changes":
-            assert dev.http("GET", path, headers={"Host": "other.example"}).status_code == 421
+        assert dev.http("GET", "/", headers={"Host": "other.example"}).status_code == 421
+        for path, status in ("/transactions", 303), ("/v1/changes", 401):
+            assert dev.http("GET", path, is_stranger=True).status_code == status
 
         dev.edit(SERVICES, "if left <", "if lfet <")
+        # The login from before the restart is still valid.
+        assert dev.http("GET", "/transactions").status_code == 200
         dev.submit("buy", "typo", **ORDER)
         shown = dev.expect("aborted    buy  typo")
         assert "NameError: name 'lfet'" in shown

@@ -53,8 +53,20 @@ def run(data, monkeypatch):  # noqa: F811
     return command
 
 
-def test_loopback_needs_no_token_by_default(run, data):  # noqa: F811
+def test_a_token_is_generated_kept_and_not_logged(run, data):  # noqa: F811
     result, served = run()
+    file = data / "api.token"
+    assert served["token"] == file.read_text() == run("--login")[1]["token"]
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert str(file) in result.stdout
+    assert served["token"] not in result.output
+    assert run("--host", "0.0.0.0")[0].exit_code == 2
+    assert run("--host", "0.0.0.0", "--no-login", RAYTX_TOKEN=TOKEN)[0].exit_code == 2
+    assert run("--no-login", RAYTX_TOKEN=TOKEN)[1]["token"] == TOKEN
+
+
+def test_on_loopback_the_token_can_be_turned_off(run, data):  # noqa: F811
+    result, served = run("--no-login")
     assert result.exit_code == 0, result.stderr
     assert "http://127.0.0.1:" in result.stdout
     assert served["directory"] == data

@@ -6,12 +6,13 @@ import resource
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
 from child_processes import ChildProcess
 from raytx.cli.web import connection_limits
+from raytx.web_safety.bounded_http import HEAD_BYTES_MAX
 
 SERVER = """
 import resource
@@ -76,3 +77,50 @@ def test_sockets_are_also_reserved_for_webhooks(monkeypatch):
     assert connection_limits(1_000, 640) == (1_000, 1_250)
     assert raised == [(1_250 + 256 + 640, 4_096)]
     assert connection_limits(10_000, 640) == (2_560, 4_096 - 256 - 640)
+
+
+@pytest.fixture(scope="module")
+def address():
+    with ChildProcess([sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True) as server:
+        yield "127.0.0.1", int(server.stdout.readline())
+        server.kill()
+
+
+def head(size: int, more: bytes = b"") -> bytes:
+    start = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + more + b"X: "
+    return start + b"x" * (size - len(start) - 4) + b"\r\n\r\n"
+
+
+def test_the_limit_on_headers_counts_neither_bodies_nor_earlier_requests(address):
+    length = b"Content-Length: %d\r\n" % (4 * HEAD_BYTES_MAX)
+    with socket.create_connection(address, 60) as connection:
+        for request in (head(HEAD_BYTES_MAX), head(200, length) + b"x" * 4 * HEAD_BYTES_MAX) * 2:
+            connection.sendall(request)
+            assert connection.recv(1_000).split()[1] == b"204"
+    with socket.create_connection(address, 60) as connection:
+        connection.sendall(head(HEAD_BYTES_MAX + 1))
+        assert connection.recv(1_000).split()[1] == b"431"
+
+
+CHUNKED = head(200, b"Transfer-Encoding: chunked\r\n")
+
+
+@pytest.mark.parametrize(
+    ("start", "filler"),
+    [
+        (b"GET /", b"xxxx"),
+        (b"GET / HTTP/1.1\r\nX: ", b"xxxx"),
+        (b"GET / HTTP/1.1\r\n", b"X:\r\n"),
+        (CHUNKED + b"0\r\nX: ", b"xxxx"),
+        (CHUNKED + b"1;x=", b"xxxx"),
+    ],
+    ids=["url", "one header", "many headers", "trailer", "chunk extension"],
+)
+def test_an_endless_head_ends_its_connection(address, start, filler):
+    sent = 0
+    with socket.create_connection(address, 60) as connection, suppress(ConnectionError):
+        connection.sendall(start)
+        while sent < 64_000_000:
+            connection.sendall(filler * 16_000)
+            sent += 64_000
+    assert sent < 32_000_000

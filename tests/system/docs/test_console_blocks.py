@@ -79,7 +79,7 @@ def test_the_charges_are_served(shell):
     shell.run("raytx up --in-process --data pay-data --app cards:app")
     port = shell.new_port()
     assert '"status":"COMMITTED"' in shell.follow(
-        "$ curl http://127.0.0.1:8400", {"8400": port, "&": f"--port {port} &"}
+        "curl -H @- http://127.0.0.1:8400", {"8400": port, "&": f"--port {port} &"}
     )
 
 

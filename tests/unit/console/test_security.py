@@ -8,17 +8,11 @@ from base64 import b64encode
 
 import pytest
 
-from raytx.console.security import (
-    BODY_BYTES_MAX,
-    FIELDS_MAX,
-    SESSION_S,
-    Access,
-    AccessToken,
-    checked_name,
-)
+from raytx.console.security import BODY_BYTES_MAX, FIELDS_MAX, SESSION_S, Access, checked_name
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.web_safety.pages import HEADERS
+from raytx.web_safety.token_file import AccessToken
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
 NEW_ACT = f"/acts/new?act=retry&id={transaction_id(2)}"
@@ -301,10 +295,8 @@ def with_cookie(site, cookie):
 def test_the_token_is_private_and_reused(tmp_path):
     path = tmp_path / "token"
     first = AccessToken(path)
-    assert first.is_new
     assert path.stat().st_mode & 0o777 == 0o600
     again = AccessToken(path)
-    assert not again.is_new
     assert again.matches(f" {first.text}\n")
     assert not again.matches(first.text[:-1])
     assert not again.matches("")

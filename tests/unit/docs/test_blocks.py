@@ -23,7 +23,7 @@ RUN_BY = {
         "cp -a",
         "raytx reconcile\n",
         "reconcile --close",
-        "$ curl http://127.0.0.1:8400",
+        "curl -H @- http://127.0.0.1:8400",
         "raytx console",
         "--report report.html",
         "--webhook",

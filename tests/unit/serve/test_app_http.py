@@ -114,7 +114,7 @@ async def test_every_url_in_a_response_has_the_path_prefix(client, forwarded):
     assert answer.headers["location"] == f"/api/shop/v1/transactions/{ID}"
     assert (await http.get(f"{forwarded}/openapi.json")).json()["servers"] == [{"url": "/api/shop"}]
     page = (await http.get(f"{forwarded}/docs")).text
-    assert f"curl {URL}/api/shop/v1/flows/place_order/transactions " in page
+    assert f"curl -H @- {URL}/api/shop/v1/flows/place_order/transactions " in page
     assert (await http.get(f"{forwarded}/static/console.css")).status_code == 200
     assert (await http.get("/api/shop", follow_redirects=True)).url.path == "/api/shop/docs"
 

@@ -9,6 +9,7 @@ from starlette.requests import Request
 
 from integration.shop import order
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.values import json_documents
 from raytx.serve import requests
 from unit.serve.api import ID, ORDERS, caller
 
@@ -210,3 +211,19 @@ async def test_the_servers_own_host_names_need_no_token(client, host):
 async def test_any_host_name_may_be_allowed(client):
     http = caller(client, {"Host": "other.example"}, allowed_hosts=["*"])
     assert (await http.get(f"/v1/transactions/{ID}")).status_code == 200
+
+
+@pytest.mark.parametrize(("part", "count"), [("[]", 51), ("{}", 51), ("1.0", 201), ('"\\\\"', 201)])
+async def test_a_body_with_too_many_parts_is_refused(client, monkeypatch, part, count):
+    monkeypatch.setattr(json_documents, "COLLECTIONS_MAX", 50)
+    monkeypatch.setattr(json_documents, "VALUES_MAX", 200)
+    body = f"[{','.join([part] * count)}]"
+    status, problem = await refused(client, content=body, headers=KEY | JSON)
+    assert (status, problem["code"]) == (413, "E_TOO_LARGE")
+    # The same characters do not count inside a string.
+    assert requests.json_of(json.dumps([body]).encode()) == [body]
+
+
+def test_a_body_with_too_many_parts_is_refused_before_all_of_it_is_parsed():
+    with pytest.raises(DefiniteError, match="lists and objects"):
+        requests.json_of(b"[" + b"[]," * 1_000_000 + b"not JSON")

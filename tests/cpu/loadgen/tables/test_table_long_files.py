@@ -8,13 +8,16 @@ import lzma
 import os
 import random
 import tracemalloc
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
 from raytx.loadgen.load_plan import LoadPlan, prepare
+from raytx.loadgen.tables import table
 from raytx.loadgen.workloads.online_retail_csv import ORDERS_AHEAD, read_trace
+from raytx.orchestrator.errors import DefiniteError
 from unit.loadgen.order_files import HEADER, save, text, typed
 from unit.loadgen.workbook_file import write_workbook
 
@@ -189,3 +192,45 @@ def test_reading_time_grows_linearly_with_the_rows_and_memory_stays_small(
     assert calls - calls_fixed <= 11 * (calls_few - calls_fixed)
     # Ten years of a shop's orders are 5.4 million rows, which must fit into 1 GB.
     assert (bytes_held - bytes_few) / (2_900 - 290) < 1e9 / 5.4e6
+
+
+@pytest.mark.parametrize("before", [b"", b"time\n" + b"1\n" * 2_000])
+@pytest.mark.parametrize("read", [read_trace, read_arrivals])
+def test_an_endless_line_is_refused_without_being_kept(tmp_path, read, before):
+    path = tmp_path / "long.csv.gz"
+    path.write_bytes(gzip.compress(before) + gzip.compress(b"x" * 1_000_000) * 100)
+    tracemalloc.start()
+    try:
+        with pytest.raises(DefiniteError, match=r"characters|header|column"):
+            read(path)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 16 * table.LINE_CHARS_MAX
+
+
+def test_the_format_is_detected_from_few_lines_if_they_are_long(tmp_path):
+    path = tmp_path / "wide.csv"
+    path.write_text(("x" * 500_000 + "\n") * 20)
+    with table.open_tables(path, table.TableFormat()) as (first, *_):
+        assert len(first.head) == 5
+        assert sum(1 for _ in first.rows()) == 20
+
+
+def test_a_workbook_or_archive_past_its_limits_is_refused(tmp_path, monkeypatch):
+    monkeypatch.setattr(table, "WORKBOOK_BYTES_MAX", 10_000)
+    monkeypatch.setattr(table, "UNPACKED_WORKBOOK_BYTES_MAX", 50_000)
+    with zipfile.ZipFile(tmp_path / "unpacked", "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("[Content_Types].xml", " " * 50_001)
+    with zipfile.ZipFile(tmp_path / "at most", "w") as archive:
+        archive.writestr("[Content_Types].xml", " " * 10_001)
+    nested = b"1\n"
+    for _ in range(5):
+        nested = gzip.compress(nested)
+    (tmp_path / "compressed more").write_bytes(nested)
+    for path in tmp_path.iterdir():
+        with (
+            pytest.raises(table.TableError, match=path.name),
+            table.open_tables(path, table.TableFormat()),
+        ):
+            pass

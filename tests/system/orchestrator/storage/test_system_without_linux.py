@@ -57,7 +57,7 @@ with connect("agency-data", app=app, in_process=True) as client:
     transaction = client.lookup(key="ada").outcome().transaction
     for command in (["status"], ["list"], ["show", transaction], ["audit"], ["metrics"]):
         subprocess.run(raytx(*command), check=True)
-    command = raytx("console", "--port", "0")
+    command = raytx("console", "--no-login", "--port", "0")
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
         try:
             url = next(one for line in console.stdout for one in line.split() if "http://" in one)
