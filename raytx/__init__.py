@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     )
     from raytx.actors.sql_service import SqlService
     from raytx.actors.subflow import Subflow
+    from raytx.actors.turns import Turns
     from raytx.actors.web_service import Web, WebService
     from raytx.admin.operator import Operator
     from raytx.client.changes import Change, Changes
@@ -108,6 +109,7 @@ __all__ = [
     "TooLittle",
     "TransactionQuery",
     "TransactionSummary",
+    "Turns",
     "Tx",
     "WaitTimeout",
     "Waiting",
@@ -136,6 +138,7 @@ _NAMES_BY_MODULE = {
     ),
     "raytx.actors.sql_service": ("SqlService",),
     "raytx.actors.subflow": ("Subflow",),
+    "raytx.actors.turns": ("Turns",),
     "raytx.actors.web_service": ("Web", "WebService"),
     "raytx.admin.operator": ("Operator",),
     "raytx.client.changes": ("Change", "Changes"),

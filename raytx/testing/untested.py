@@ -7,6 +7,7 @@ from typing import Final
 
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import flows_run_by
+from raytx.orchestrator.wire.turns import TURNS
 from raytx.testing.contract.clean_run import services_of
 from raytx.testing.contract.flows import NO_COMMIT
 from raytx.testing.contract.report import Rule
@@ -45,7 +46,7 @@ class Untested:
             if why := self._why_not_run(name):
                 yield f"flow {name}", why
         for name, service in self._app.by_service.items():
-            if flows_run_by(service):
+            if flows_run_by(service) or name == TURNS:
                 continue
             if name not in self._reached:
                 yield f"service {name}", _UNREACHED if name in self._used else _UNUSED
@@ -62,7 +63,7 @@ class Untested:
         return [
             name
             for name, service in self._app.by_service.items()
-            if not flows_run_by(service)
+            if not (flows_run_by(service) or name == TURNS)
             and name not in self._reached
             and (self._is_whole or name in self._used)
         ]

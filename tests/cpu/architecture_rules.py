@@ -104,7 +104,7 @@ DATABASE_LAYERS = (
 )
 RUNTIME_LAYERS = (
     *("handler_state", "steps", "stored_state", "handlers", "providers", "subflows"),
-    *("queries", "batches", "locking"),
+    *("queries", "batches", "turns", "locking"),
     *(f"databases.{name}" for name in DATABASE_LAYERS),
     *("sql", "service_kinds", "migrations", "under_test", "metrics", "tracing", "inquiries"),
     *("process", "actor", "database_actor", "worker_actor"),

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.commit.turns import Hurrying
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.policy import after_decision, bugs, deadlines
 from raytx.orchestrator.core.state import views
-from raytx.orchestrator.core.state.not_yet import note_turn, note_wait, polls_since_ms, review_waits
+from raytx.orchestrator.core.state.not_yet import (
+    note_queue,
+    note_turn,
+    note_wait,
+    polls_since_ms,
+    review_waits,
+)
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase
@@ -18,6 +25,7 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
 from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.turns import TURNS
 
 # The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
 BACKLOG_REMINDERS_PER_S = 50
@@ -33,6 +41,7 @@ class Attempts:
         self._delivery = delivery
         self._open = open_transactions
         self._service_limits = delivery.service_limits
+        self.hurrying = Hurrying(call, delivery, open_transactions)
 
     def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         progress.note_transient(is_rejected=reply.is_set_aside)
@@ -67,9 +76,10 @@ class Attempts:
         step = progress.step
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
         remind_ms = max(policy.attempt_timeout_ms, REMIND_MS)
-        if progress.is_unattended and _is_limited_prepare(reply):
-            backlog = len(self._open.waiting.get(txn.begun.saga, ()))
-            remind_ms = max(remind_ms, backlog * 1_000 // BACKLOG_REMINDERS_PER_S)
+        if step.service == TURNS and reply.lock is not None:
+            remind_ms = self._await_turn(txn, progress, reply, remind_ms)
+        elif progress.is_unattended and _is_limited_prepare(reply):
+            remind_ms = self._backlog_reminder_ms(txn, remind_ms)
         # A slow call uses up no further attempts, but the last attempt does time out.
         is_spared = reply.calls and not policy.exhausted(progress.failures)
         if is_spared or reply.is_excused or reply.code == ErrorCode.OVERLOADED:
@@ -153,6 +163,22 @@ class Attempts:
             self._call.enforce(txn, retry, progress)
         else:
             progress.stop_timer()
+
+    def _await_turn(
+        self, txn: Transaction, progress: StepProgress, reply: Reply, remind_ms: int
+    ) -> int:
+        """Note a wait at `Turns`, and return when to repeat the message."""
+        assert reply.lock is not None
+        note_queue(txn, progress, reply.message, self._call.wall_ms)
+        self.hurrying.note_waiter(txn, progress, reply.lock.holder)
+        if progress.is_unattended:
+            return self._backlog_reminder_ms(txn, remind_ms)
+        # A caller reminds often, because a holder that sleeps or restarts loses its priority.
+        return progress.step.prepare_retry.attempt_timeout_ms
+
+    def _backlog_reminder_ms(self, txn: Transaction, remind_ms: int) -> int:
+        backlog = len(self._open.waiting.get(txn.begun.saga, ()))
+        return max(remind_ms, backlog * 1_000 // BACKLOG_REMINDERS_PER_S)
 
     def _on_not_yet(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         note_wait(txn, progress, reply, self._call.wall_ms)

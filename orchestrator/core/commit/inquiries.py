@@ -36,6 +36,7 @@ from raytx.orchestrator.wire.records import (
     Part,
     StoredTransaction,
 )
+from raytx.orchestrator.wire.turns import is_turn
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
@@ -75,6 +76,9 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
             wakes = counter_of_execution(inquiry.execution) // EXECUTIONS_PER_WAKE
             is_over = wakes <= len(records.wakes)
         command = _release(inquiry, epoch, records.held_part) if is_over else None
+    elif not stored.ended_ms and _is_about_turn(stored, inquiry):
+        # The flow is about to be resumed, and its later steps must be finished first.
+        command = None
     elif inquiry.execution and _is_erased_abort(stored):
         # A final rollback would store the request and result of this late prepare in the ledger.
         command = _release(inquiry, epoch)
@@ -133,6 +137,11 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
 
 def _is_queued(progress: StepProgress) -> bool:
     return progress.is_queued and progress.phase is Phase.SENT
+
+
+def _is_about_turn(stored: StoredTransaction, inquiry: Inquiry) -> bool:
+    steps = (step for stage in (stored.flow.stages if stored.flow else ()) for step in stage.steps)
+    return any(step.name == inquiry.step and is_turn(step) for step in steps)
 
 
 def _is_erased_abort(stored: StoredTransaction) -> bool:

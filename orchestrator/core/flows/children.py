@@ -89,6 +89,8 @@ class Children:
         is_aborted = self.abort_if_due(txn, terms)
         if is_aborted:
             return False
+        if terms.is_hurried:
+            self._protocol.attempts.hurrying.hurry(txn.id)
         if terms.is_retried and not txn.lost_run.is_in_doubt:
             txn.trouble.note_operator_retry(self._call.wall_ms)
             self._recovery.retry_for_operator(txn)

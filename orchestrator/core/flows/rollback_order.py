@@ -12,6 +12,7 @@ from raytx.orchestrator.core.state.step_progress import AnyStep
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.orchestrator.wire.records import Decided, Staged
+from raytx.orchestrator.wire.turns import is_turn
 
 
 class LatestStageFirst:
@@ -22,7 +23,7 @@ class LatestStageFirst:
             (stage.number, step.name)
             for stage in stages
             for step in stage.steps
-            if not is_kept(step.direct)
+            if not (is_kept(step.direct) or is_turn(step))
         )
         self._left = [(stage, name) for stage, name in steps if name not in commits]
 

@@ -72,7 +72,7 @@ def with_child_terms(call: CoreCall, txn: Transaction, service: str, prepare: Co
         catches = txn.subflows.catches.get(prepare.step, {})
         caught = tuple(code for code, is_caught in catches.items() if is_caught)
         terms = replace(terms, caught=caught)
-    return replace(prepare, child_terms=terms)
+    return replace(prepare, child_terms=replace(terms, is_hurried=txn.is_hurried))
 
 
 def note_report(call: CoreCall, txn: Transaction, progress: StepProgress) -> None:

@@ -19,6 +19,7 @@ from raytx.orchestrator.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
 from raytx.orchestrator.wire.query_steps import is_query
+from raytx.orchestrator.wire.turns import TURNS
 from raytx.testing.budget import has_time_for
 from raytx.testing.contract.branch import Branch, Origin, Visit, new_branch
 from raytx.testing.contract.clean_run import CleanRun, Operation, Starter, services_of
@@ -251,7 +252,7 @@ class FurtherRuns:
 
     def _has_unused_handler(self, name: str) -> bool:
         service: Any = self._app.by_service[name]
-        if flows_run_by(service):
+        if flows_run_by(service) or name == TURNS:
             return False
         steps = (operation for operation in operations_of(service) if not is_query(operation))
         return any((name, operation) not in self._accepted for operation in steps)

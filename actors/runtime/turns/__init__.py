@@ -1,0 +1,1 @@
+"""The queues of `Turns`, and the runner that passes a turn on."""

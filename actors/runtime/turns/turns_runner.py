@@ -1,0 +1,103 @@
+"""Runs the batches of `Turns`, and answers the next waiter in the batch that frees its key.
+
+The waiting messages are only in memory. Their shards repeat them from time to time, and after a
+restart of this service.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+from raytx.actors.runtime.batches.batch import BatchRunner, Runs
+from raytx.actors.runtime.batches.service_batch import ServiceBatch
+from raytx.actors.runtime.handler_state.state import OperationState
+from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
+from raytx.actors.runtime.turns.key_queues import KeyQueues
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.orchestrator.wire.turns import JOIN, WAIT
+
+
+class _Waiter(NamedTuple):
+    work: Work
+    keys: list[str]
+
+
+class TurnsRunner(BatchRunner):
+    def __init__(
+        self,
+        service: str,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider | None = None,
+    ) -> None:
+        super().__init__(service, operations, store, provider)
+        self._waiters: dict[str, _Waiter] = {}
+        # For each key, the waiters that have a caller's priority, oldest first.
+        self._urgent: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        # The keys whose queues a transaction has left in the current batch.
+        self._freed: dict[str, None] = {}
+
+    def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
+        self._freed = {}
+        super()._handle_all(works, batch, runs)
+        if not (affected := self._affected(self._freed, batch)):
+            return
+        admitted, fenced = self._admit(affected)
+        for outcome in fenced:
+            self._forget(outcome.work.command.transaction)
+        steps = {(work.command.transaction, work.command.step) for work in admitted}
+        batch.loaded.update(self._store.load(steps))
+        super()._handle_all(admitted, batch, runs)
+
+    def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
+        command = work.command
+        reply = super()._handle(work, batch, runs)
+        if reply is not None and reply.status is Status.NOT_YET:
+            return self._keep_waiting(work, reply, batch)
+        row = batch.changed.get((command.transaction, command.step))
+        if row is not None and row.operation == WAIT:
+            self._forget(command.transaction)
+        elif row is not None and command.kind is not Kind.PREPARE:
+            self._forget(command.transaction)
+            self._freed |= dict.fromkeys(self._keys_in(row.request) if row.request else ())
+        return reply
+
+    def _keep_waiting(self, work: Work, reply: Reply, batch: ServiceBatch) -> Reply:
+        """Leave the message open, so that its vote can follow without another attempt."""
+        command = work.command
+        keys = self._keys_in(command.request)
+        known = self._waiters.get(command.transaction)
+        if known is None or known.work.command.epoch <= command.epoch:
+            self._waiters[command.transaction] = _Waiter(work, keys)
+        for key in () if command.has_no_caller else keys:
+            self._urgent[key][command.transaction] = None
+        lock = KeyQueues(OperationState(batch.state)).obstacle(command.transaction, keys)
+        waiting = {"is_queued": True, "is_excused": True, "is_set_aside": True}
+        return ledger.answer(command, Status.WORKING, "", reply.message, lock=lock, **waiting)
+
+    def _affected(self, keys: Iterable[str], batch: ServiceBatch) -> list[Work]:
+        """Return the messages of each key's new holder, and of a waiter that can hurry it."""
+        queues = KeyQueues(OperationState(batch.state))
+        found: dict[str, None] = {}
+        for key in keys:
+            holder = queues.holder_of(key)
+            found[holder] = None
+            found[next((one for one in self._urgent.get(key, ()) if one != holder), "")] = None
+        return [self._waiters[one].work for one in found if one in self._waiters]
+
+    def _forget(self, transaction: str) -> None:
+        waiter = self._waiters.pop(transaction, None)
+        for key in waiter.keys if waiter else ():
+            self._urgent[key].pop(transaction, None)
+            if not self._urgent[key]:
+                del self._urgent[key]
+
+    def _keys_in(self, request: bytes) -> list[str]:
+        place: Any = self.operations[JOIN].read_stored_request(request)
+        return list(place.keys)

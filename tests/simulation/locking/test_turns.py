@@ -1,0 +1,203 @@
+"""`Turns` runs one transaction at a time for each key, in any shard and through any crash."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import (
+    Abort,
+    App,
+    Call,
+    Flow,
+    RollbackOrder,
+    SerializableService,
+    Service,
+    State,
+    Turns,
+    Tx,
+)
+from raytx.actors.runtime.turns.key_queues import KeyQueues
+from raytx.orchestrator.core.commit import finishing
+from raytx.testing import given
+
+SECOND = timedelta(seconds=1)
+
+
+class Job(BaseModel):
+    name: str = "job"
+    keys: tuple[str, ...] = ("account",)
+    sleep_s: int = 0
+    aborts: bool = False
+
+
+class Notes(Service):
+    name = "notes"
+
+    def prepare_write(self, state: State, name: str) -> None:
+        state["lines"] = [*state.get("lines", ()), name]
+
+    def commit_write(self, state: State, name: str, result: None) -> None:
+        state["lines"] = [*state["lines"], f"{name} committed"]
+
+    def rollback_write(self, state: State, name: str, result: None) -> None:
+        state["lines"] = [*state["lines"], f"{name} rolled back"]
+
+
+class Cards(Service):
+    name = "cards"
+
+    async def prepare_charge(self, call: Call, name: str) -> None: ...
+
+    commit_charge = None
+
+    async def rollback_charge(self, call: Call, name: str, result: None) -> None: ...
+
+
+class Counter(SerializableService):
+    name = "counter"
+
+    def transact_add(self, state: State, amount: int) -> None:
+        state["sum"] = state.get("sum", 0) + amount
+
+
+turns = Turns()
+notes = Notes()
+cards = Cards()
+counter = Counter()
+
+
+@Flow.define(services=[turns, notes, cards])
+async def work(tx: Tx, job: Job) -> None:
+    await turns.take(tx, *job.keys)
+    await tx.step(notes.prepare_write, job.name)
+    await tx.step(cards.prepare_charge, job.name)
+    if job.sleep_s:
+        await tx.sleep(job.sleep_s * SECOND)
+    if job.aborts:
+        raise Abort("NO")
+
+
+@Flow.define(services=[turns, notes, cards], rollback_order=RollbackOrder.REVERSED)
+async def reversed_work(tx: Tx, job: Job) -> None:
+    await work(tx, job)
+
+
+@Flow.define(services=[])
+async def start(tx: Tx, job: Job) -> None:
+    tx.start(work, job, key=job.name)
+
+
+APP = App(flows=[work, reversed_work, start])
+IN_ORDER = ["a", "a committed", "b", "b rolled back", "c", "c rolled back", "d", "d committed"]
+
+
+def four_jobs(shards: int = 1):
+    return (
+        given(APP, shards=shards)
+        .submitted(work, Job(name="a", sleep_s=4), key="a")
+        .submitted(work, Job(name="b", aborts=True), key="b", after=1 * SECOND)
+        .submitted(reversed_work, Job(name="c", aborts=True), key="c", after=2 * SECOND)
+        .submitted(work, Job(name="d"), key="d", after=3 * SECOND)
+    )
+
+
+def lines(ended) -> list[str]:
+    return ended.stored("notes")["lines"]
+
+
+@pytest.mark.parametrize("shards", [1, 3])
+def test_transactions_take_their_turns_in_order_of_arrival(shards) -> None:
+    ended = four_jobs(shards).run()
+    assert lines(ended) == IN_ORDER
+    assert ended.stored(turns.name) == {}
+
+
+@pytest.mark.parametrize("role", ["*", "shard-0", turns.name])
+def test_a_crash_keeps_the_holder_and_the_order(role) -> None:
+    assert lines(four_jobs().crash(role, "at a wake", power=True).run()) == IN_ORDER
+
+
+def test_another_key_goes_ahead_and_several_keys_are_taken_together() -> None:
+    ended = (
+        given(APP)
+        .submitted(work, Job(name="a", keys=("x",), sleep_s=6))
+        .submitted(work, Job(name="both", keys=("y", "x")), after=1 * SECOND)
+        .submitted(work, Job(name="y", keys=("y",)), after=2 * SECOND)
+        .submitted(work, Job(name="z", keys=("z",)), after=3 * SECOND)
+        .run()
+    )
+    assert [line for line in lines(ended) if " " not in line] == ["a", "z", "both", "y"]
+
+
+def test_a_caller_times_out_or_cancels_and_background_work_keeps_waiting() -> None:
+    ended = (
+        given(APP)
+        .submitted(work, Job(name="a", sleep_s=200), key="a")
+        .submitted(work, Job(name="late"), key="late", after=1 * SECOND)
+        .submitted(work, Job(name="gone"), key="gone", after=2 * SECOND, cancelled_ms=1_000)
+        .submitted(start, Job(name="patient"), after=3 * SECOND)
+        .run()
+    )
+    ended.expect("late", "ABORTED", "E_TIMEOUT")
+    ended.expect("gone", "ABORTED", "E_CANCELLED")
+    holder = ended._outcome("a").transaction
+    assert f"{holder} has the turn at 'account'" in ended._outcome("late").message
+    assert lines(ended) == ["a", "a committed", "patient", "patient committed"]
+    assert not ended._cluster.parked
+
+
+async def twice(tx: Tx) -> None:
+    await turns.take(tx, "a")
+    await turns.take(tx, "b")
+
+
+async def after_a_lock(tx: Tx) -> None:
+    await tx.step(counter.transact_add, 1)
+    await turns.take(tx, "a")
+
+
+async def in_an_attempt(tx: Tx) -> None:
+    async with tx.attempt():
+        await turns.take(tx, "a")
+
+
+async def with_an_empty_key(tx: Tx) -> None:
+    await turns.take(tx, "")
+
+
+@pytest.mark.parametrize(
+    ("body", "problem"),
+    [
+        (twice, "cannot follow step 'turn'"),
+        (after_a_lock, "cannot follow step 'add'"),
+        (in_an_attempt, "outside of any tx.attempt"),
+        (with_an_empty_key, "turns.take: "),
+    ],
+)
+def test_a_call_that_could_deadlock_is_refused(body, problem) -> None:
+    @Flow.define(services=[turns, counter])
+    async def wrong(tx: Tx, _: Job) -> None:
+        await body(tx)
+
+    ended = given(App(flows=[wrong])).submitted(wrong, Job(), key="k").expect("ABORTED")
+    assert problem in ended._outcome("k").message
+
+
+def test_an_app_that_lists_its_services_need_not_list_turns() -> None:
+    app = App(services=[notes, cards], flows=[work])
+    given(app).submitted(work, Job()).expect("COMMITTED")
+
+
+def test_the_simulator_finds_two_holders(monkeypatch) -> None:
+    monkeypatch.setattr(KeyQueues, "obstacle", lambda *_: None)
+    with pytest.raises(AssertionError, match=r"got the turn at 'account' while \w+ had it"):
+        four_jobs().run()
+
+
+def test_the_simulator_finds_a_turn_that_ends_before_a_rollback(monkeypatch) -> None:
+    monkeypatch.setattr(finishing, "is_turn_over", lambda *_: True)
+    with pytest.raises(AssertionError, match="got the turn at 'account' before the ROLLBACK"):
+        four_jobs().run()
