@@ -13,7 +13,12 @@ from raytx.admin.data.forget import Progress, all_matches
 from raytx.admin.deployed import open_log
 from raytx.client.client import Client
 from raytx.client.handle import Handle
-from raytx.orchestrator.core.policy.redrive_rules import has_cancel, obstacle, successor
+from raytx.orchestrator.core.policy.redrive_rules import (
+    has_cancel,
+    obstacle,
+    obstacle_in_bulk,
+    successor,
+)
 from raytx.orchestrator.core.recovery.redrives import ALREADY_REDRIVEN
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.storage.place import Place
@@ -114,7 +119,9 @@ class RedriveRun:
         reason: str,
         include: Collection[str],
         dry_run: bool,
+        is_filtered: bool,
     ) -> None:
+        self._is_filtered = is_filtered
         self._client = client
         self._place = place
         self._timeout_s = timeout_s
@@ -179,6 +186,8 @@ class RedriveRun:
         if successor(acts):
             return self._done(match, log.newest(match.transaction), ALREADY_REDRIVEN)
         problem = obstacle(old, acts, log.times, self._include)
+        if not problem and self._is_filtered:
+            problem = obstacle_in_bulk(old)
         return _refused(match, ErrorCode.NOT_REDRIVABLE, problem) if problem else None
 
     def _send(self, batch: Sequence[Selected]) -> dict[str, RedriveResult]:

@@ -44,6 +44,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
+from raytx.orchestrator.values.json_documents import parse_json
 from raytx.orchestrator.values.redaction import redact
 
 Reason = Annotated[str, option("TEXT", "Reason, stored with the action.")]
@@ -128,20 +129,23 @@ def cancel(
     series: Annotated[
         bool, typer.Option("--series", help="After a commit, cancel the flow's successor instead.")
     ] = False,
+    not_served: Annotated[
+        bool, typer.Option("--not-served", help="The provider lacks the awaited perform_ step.")
+    ] = False,
     acting: Acting,
     as_json: Json = False,
 ) -> None:
     """Abort undecided transactions; exit 1 if one has already committed.
 
     Without --state, filters select undecided transactions. Flows that wait for an event or a timer
-    are selected only by id, by --key or with --sleeping.
+    are selected only by id, by --key or with --sleeping. A flow that has awaited a perform_ step
+    cannot be cancelled, unless that step has may_abort or was not served.
 
     Example: raytx cancel --flow place_order --older-than 10s --dry-run
     """
     selection = selection_of(ids, filters, limit)
-    results = _act_on(
-        "cancel", selection, acting, dry_run=dry_run, yes=yes, reason=reason, series=series
-    )
+    options = {"reason": reason, "series": series, "not_served": not_served}
+    results = _act_on("cancel", selection, acting, dry_run=dry_run, yes=yes, **options)
     _exit_with(results, as_json=as_json)
 
 
@@ -150,21 +154,28 @@ def resolve(
     step: Annotated[str | None, typer.Argument(metavar="[STEP]", help="The parked step.")] = None,
     *,
     reason: Annotated[str, option("TEXT", "What you did manually; stored with the action.")],
+    result: Annotated[
+        str | None, option("JSON", "The result of an awaited perform_ step that was served.")
+    ] = None,
     acting: Acting,
     as_json: Json = False,
 ) -> None:
     """Mark a parked step as done after you have committed it or rolled it back by hand.
 
-    Only a step of a decided transaction can be resolved. Without STEP, the command aborts a
-    transaction that is parked with E_FAILOVER and sends no rollback to providers, so that a
-    captured payment stands. If the database of a DatabaseService has committed the transaction, it
-    ends as committed instead. The command exits 1 if the resolution is refused.
+    The step must belong to a decided transaction, or be a perform_ step whose answer was lost. With
+    the --result of such a step, its flow continues without calling the provider again.
+
+    Without STEP, the command aborts a transaction that is parked with E_FAILOVER, or is parked or
+    asleep after a perform_ step. It sends no rollback to providers, so that a captured payment
+    stands. If the database of a DatabaseService has committed the transaction, it ends as committed
+    instead. The command exits 1 if the resolution is refused.
 
     Example: raytx resolve 01a20528b877ed0000000100000003e2 pay --reason "refunded, ticket 4711"
     """
+    found = ... if result is None else parse_json(result, "--result")
     with acting.operator() as operator:
-        result = operator.resolve(transaction, step, who=acting.name, reason=reason)
-    _exit_with([result], as_json=as_json)
+        done = operator.resolve(transaction, step, who=acting.name, reason=reason, result=found)
+    _exit_with([done], as_json=as_json)
 
 
 def forget(

@@ -1,9 +1,10 @@
 """Follows a series of transactions, each of which starts the next one of the same flow."""
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from raytx.client.handle import Handle, Outcome
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
@@ -17,8 +18,16 @@ from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 POLL_S: Final = 0.05
 
 
+T = TypeVar("T")
+SUCCESSOR_CANCELLED: Final = "the series ends with this transaction, whose successor is cancelled"
+
+
 async def cancel_series(
-    place: Place, key: str, transaction: str, cancel: Callable[[str], Handle]
+    place: Place,
+    key: str,
+    transaction: str,
+    cancel: Callable[[str], Handle],
+    cancel_successors: Callable[[str], Awaitable[str]],
 ) -> Outcome:
     """Cancel a transaction or, if it has committed, its successors; return the last outcome."""
     first = await asyncio.to_thread(_stored, place, key, transaction)
@@ -27,7 +36,7 @@ async def cancel_series(
     # The list grows during the loop.
     for member in series:
         try:
-            outcome = await cancel(member)
+            outcome = await _cancel_member(place, member, cancel, cancel_successors)
             outcomes.append(outcome)
         except DefiniteError as error:
             if error.code != ErrorCode.REDRIVEN:
@@ -39,6 +48,45 @@ async def cancel_series(
                 await asyncio.sleep(POLL_S)
             series += [successor for successor in found if successor not in series]
     return outcomes[-1]
+
+
+async def _cancel_member(
+    place: Place,
+    member: str,
+    cancel: Callable[[str], Handle],
+    cancel_successors: Callable[[str], Awaitable[str]],
+) -> Outcome:
+    """Cancel the successors of a flow that a pivot protects first, since it may last for days."""
+    has_pivot = partial(asyncio.to_thread, is_open_with_pivot, place, member)
+    outcome = None if await has_pivot() else await _unless_too_late(cancel(member))
+    if outcome is not None:
+        return outcome
+    has_cancelled_successors = await has_pivot() and await _unless_too_late(
+        cancel_successors(member)
+    )
+    try:
+        return await cancel(member)
+    except DefiniteError as error:
+        if error.code == ErrorCode.TOO_LATE and has_cancelled_successors:
+            raise DefiniteError(error.code, f"{SUCCESSOR_CANCELLED}: {error.message}") from None
+        raise
+
+
+async def _unless_too_late(request: Awaitable[T]) -> T | None:
+    try:
+        return await request
+    except DefiniteError as error:
+        if error.code != ErrorCode.TOO_LATE:
+            raise
+    return None
+
+
+def is_open_with_pivot(place: Place, transaction: str) -> bool:
+    with _reading(place) as log:
+        stored = log.stored(transaction)
+    if stored is None or stored.flow is None or stored.decided is not None:
+        return False
+    return any(stage.pivot for stage in stored.flow.stages)
 
 
 def successors(place: Place, transaction: str) -> list[str] | None:

@@ -18,6 +18,7 @@ from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
 from raytx.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
+from raytx.orchestrator.values.json_documents import parse_json
 from raytx.orchestrator.wire.ids import is_id
 
 # The maximum number of transactions in one action.
@@ -41,10 +42,14 @@ class ConsoleAction(NamedTuple):
     service: str = ""
     # See `Operator.retry`.
     served: tuple[str, ...] | None = None
+    # Whether this resolve or cancel concerns a flow's awaited `perform_` step.
+    is_for_pivot: bool = False
+    # The JSON of that step's result.
+    result: str = ""
 
     @property
     def target(self) -> str:
-        if self.name == "resolve":
+        if self.name == "resolve" and self.step:
             return f"step {self.step} of {self.transactions[0]}"
         if self.name in _PAUSES:
             return f"flow {self.flow}" if self.flow else f"service {self.service}"
@@ -54,13 +59,20 @@ class ConsoleAction(NamedTuple):
     def arguments(self, who: str, reason: str) -> dict[str, Any]:
         recorded = {"who": who, "reason": reason}
         if self.name == "resolve":
-            return {"transaction": self.transactions[0], "step": self.step, **recorded}
+            has_result = self.is_for_pivot and self.step
+            found = {"result": parse_json(self.result, "result")} if has_result else {}
+            step = self.step or None
+            return {"transaction": self.transactions[0], "step": step, **recorded, **found}
         if self.name in _PAUSES:
             return {"flow": self.flow or None, "service": self.service or None, **recorded}
-        finding = {} if self.served is None else {"served": self.served}
+        finding: dict[str, Any] = {}
+        if self.served is not None:
+            finding = {"served": self.served} if self.name == "retry" else {"not_served": True}
         return {"transactions": list(self.transactions), **recorded, **finding}
 
     def applies_to(self, one: TransactionSummary | None) -> bool:
+        if one is not None and self.is_for_pivot:
+            return one.state == "preparing"
         if one is None or one.state not in ACTION_STATES[self.name]:
             return False
         if one.sleeping:
@@ -215,7 +227,12 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
         if bool(texts["flow"]) == bool(texts["service"]):
             raise invalid_input(f"{name}: name either a flow or a service")
         return ConsoleAction(name, flow=texts["flow"], service=texts["service"])
-    transactions = tuple(dict.fromkeys(ids))
+    return _action_on(name, tuple(dict.fromkeys(ids)), texts["step"], fields)
+
+
+def _action_on(
+    name: str, transactions: tuple[str, ...], step: str, fields: QueryParams
+) -> ConsoleAction:
     most = 1 if name == "resolve" else TRANSACTIONS_MAX
     if not transactions:
         raise invalid_input(
@@ -226,9 +243,13 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
         raise invalid_input(f"{name}: select at most {most} transactions at a time")
     if not all(map(is_id, transactions)):
         raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
-    if name == "resolve" and not texts["step"]:
+    if fields.get("pivot") and len(transactions) == 1 and name != "retry":
+        served = () if name == "cancel" and fields.get("not_served") else None
+        action = ConsoleAction(name, transactions, step, served=served)
+        return action._replace(is_for_pivot=True, result=fields.get("result", ""))
+    if name == "resolve" and not step:
         raise invalid_input("resolve: name the step")
-    step = texts["step"] if name == "resolve" else ""
+    step = step if name == "resolve" else ""
     return ConsoleAction(
         name, transactions, step, served=_served(fields) if name == "retry" else None
     )

@@ -177,6 +177,7 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
     ):
         note = "The first decision wins; the response says which it was."
         cancel = _operation(f"Cancel a transaction {how}", parameters, WAIT_S, note)
+        cancel["responses"] |= _responses("Problem", {"410": "A step cannot be undone."})
         if parameters is by_id:
             cancel["responses"] |= _responses("Problem", {"409": "It has been redriven."})
         look_up = _operation(f"Look up a transaction {how}", [*parameters, _until()], 0)

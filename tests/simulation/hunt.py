@@ -35,6 +35,7 @@ from simulation import (
     generated_web,
     invoices,
     outages,
+    payouts,
     popular_rows,
     purchases,
     subflow_orders,
@@ -66,6 +67,7 @@ AIMED = {
 # Each of these takes every other seed of one of those, by the remainder of 32.
 RARELY_AIMED = {
     5: generated_plain,
+    6: payouts,
     7: generated_plain_last,
     13: generated_last_web,
     26: generated_last_serializable,

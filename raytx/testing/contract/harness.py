@@ -51,6 +51,8 @@ class Sample(NamedTuple):
     operation: str
     prepares: bool
     request: bytes
+    # Whether a flow awaits this perform with `tx.step`.
+    is_awaited: bool = False
 
     @property
     def first(self) -> Kind:

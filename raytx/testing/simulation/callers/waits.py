@@ -7,12 +7,14 @@ from collections.abc import Iterable
 from functools import partial
 
 from raytx.orchestrator.core.flows.sleepers import TIMER_MS_MAX
+from raytx.orchestrator.core.policy.pivots import stored_protection
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Record, Staged, Woken
 from raytx.testing.contract.events import sample_bodies
+from raytx.testing.simulation.callers.pivots import resolve_whole
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.workload import Signal
 
@@ -34,7 +36,10 @@ def cancel_endless_flows(cluster: SimulatedCluster) -> None:
     def cancel(transaction: str) -> None:
         log = cluster.served_log()
         if log and (flow := log.held().get(transaction)):
-            cluster.client.cancel(flow.begun.key)
+            if stored_protection(flow) is None:
+                cluster.client.cancel(flow.begun.key)
+            else:
+                resolve_whole(cluster, transaction)
 
     cluster.on_stored.append(stored)
 

@@ -81,7 +81,7 @@ def _is_excused(cluster: SimulatedCluster, log: LogContents) -> bool:
         return True
     if cluster.outside.steps_done_by_hand or cluster.erasures.rows:
         return True
-    if _lacks_opening(cluster):
+    if _lacks_opening(cluster) or any(one.is_resolved for one in cluster.decisions.values()):
         return True
     ran = (stored.begun for stored in cluster.ended.values())
     if any(is_emptied(cluster.sagas.get((begun.saga, begun.version))) for begun in ran):

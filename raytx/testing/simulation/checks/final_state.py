@@ -12,7 +12,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.records import Begun, Decision
 from raytx.testing.fakes import is_fake, was_left_out
-from raytx.testing.outside import Amount
+from raytx.testing.outside import Amount, ProviderBooks
 from raytx.testing.simulation.stores.database_model import ReadableDatabase
 
 if TYPE_CHECKING:
@@ -71,6 +71,11 @@ class FinalState:
         if isinstance(database, ReadableDatabase):
             return database.audit().totals
         return self._cluster.stores.read_service(service).audit().totals
+
+    def provider_books(self, service: str) -> ProviderBooks:
+        """Return the records of a service's fake provider, such as the mails in their `state`."""
+        self._service(service)
+        return self._cluster.outside.books[service]
 
     def captured(self, service: str) -> Amount:
         """Return the sum that a service's fake provider has captured, less its refunds.

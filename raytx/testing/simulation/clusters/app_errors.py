@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raytx.orchestrator.core.policy.pivots import MAY_ABORT
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.records import Decided, Parked
 from raytx.testing.contract.flows import await_advice
@@ -66,6 +67,7 @@ def describe_error(record: Decided | Parked) -> str:
     text = f"{record.code}: {record.message}"
     if record.code == ErrorCode.FLOW_FAILED:
         text += await_advice(record.message)
-    if isinstance(record, Parked) and not record.step and record.code in _AFTER_A_WAIT:
+    is_parked = isinstance(record, Parked) and not record.step
+    if is_parked and record.code in _AFTER_A_WAIT and MAY_ABORT not in record.message:
         text += "\nthe transaction has waited or has no caller, so it is parked instead of aborted"
     return text

@@ -131,12 +131,13 @@ class SimulatedClient(SimulatedProcess):
         *,
         served: tuple[str, ...] | None = None,
         include: tuple[str, ...] = (),
+        result: bytes = b"",
     ) -> None:
         at_ms = self.wall_ms()
         self.acting += 1
         self._begin(
             lambda number: ActRequest(
-                number, kind, transaction, who, reason, at_ms, step, served, include
+                number, kind, transaction, who, reason, at_ms, step, served, include, result=result
             )
         )
 
