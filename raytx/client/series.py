@@ -61,13 +61,11 @@ async def _cancel_member(
     outcome = None if await has_pivot() else await _unless_too_late(cancel(member))
     if outcome is not None:
         return outcome
-    has_cancelled_successors = await has_pivot() and await _unless_too_late(
-        cancel_successors(member)
-    )
+    accepted_by = await _unless_too_late(cancel_successors(member)) if await has_pivot() else None
     try:
         return await cancel(member)
     except DefiniteError as error:
-        if error.code == ErrorCode.TOO_LATE and has_cancelled_successors:
+        if error.code == ErrorCode.TOO_LATE and accepted_by:
             raise DefiniteError(error.code, f"{SUCCESSOR_CANCELLED}: {error.message}") from None
         raise
 

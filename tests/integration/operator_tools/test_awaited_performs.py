@@ -1,0 +1,288 @@
+"""What callers and operators can do about a flow that has awaited a `perform_` handler."""
+
+import json
+import re
+import shlex
+import shutil
+import signal
+from decimal import Decimal
+from html import unescape
+from urllib.parse import urlencode
+
+import pytest
+from starlette.testclient import TestClient
+from typer.testing import CliRunner
+
+from integration.payouts_app import CONFIRMED, BankFolder, Paid, Payout
+from integration.shop import running
+from polling import WAIT_S, until
+from raytx import DefiniteError, Operator, TransactionQuery, connect
+from raytx.admin.audit.auditor import audit
+from raytx.cli.main import cli
+from raytx.console.connection import ConnectionState, ConsoleConnection
+from raytx.console.queries import Queries
+from raytx.console.security import Access
+from raytx.console.site import build_site
+from raytx.serve import create_app
+from signals import send_signal
+
+APP = "integration.payouts_app:app"
+FOUND = '{"transfer": "by phone", "fee": 0.25}'
+
+
+class Office:
+    def __init__(self, folder):
+        self.data = folder / "data"
+        self.bank = BankFolder(folder)
+        self.payout = Payout(folder=str(folder))
+        self.client = None
+
+    def start(self):
+        self.client = connect(self.data, app=APP, in_process=True)
+
+    def restart(self):
+        self.client._close_and_log(0)
+        self.start()
+
+    def run(self, command):
+        words = shlex.split(command)[1:]
+        data = [] if "--data" in words else ["--data", str(self.data)]
+        return CliRunner().invoke(cli, [*words, *data], env={"COLUMNS": "2000"}).output
+
+    def submit(self, flow="pay_out", trouble=""):
+        if trouble:
+            self.bank.switch(trouble, on=True)
+        self.client.start(flow, self.payout, key="p").answer(WAIT_S)
+        until(lambda: self.bank.has("called"))
+        return self.found().transaction
+
+    def asleep(self, flow="pay_and_confirm"):
+        self.client.submit(flow, self.payout, key="p").waiting().answer(WAIT_S)
+        return self.found().transaction
+
+    def parked(self, trouble):
+        transaction = self.submit(trouble=trouble)
+        until(lambda: self.found().parked_steps)
+        return transaction
+
+    def found(self):
+        return self.client.transactions(TransactionQuery(key="p")).answer(WAIT_S)[0]
+
+    def outcome(self):
+        return self.client.lookup(key="p").outcome(WAIT_S)
+
+    def check_books(self):
+        until(lambda: self.client.transactions(TransactionQuery(state="open")).answer(), [])
+        report = audit(self.data, self.client.deployment.app).to_json()
+        assert report["ok"], report
+
+
+@pytest.fixture
+def office(tmp_path, monkeypatch):
+    monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
+    office = Office(tmp_path)
+    office.start()
+    yield office
+    office.client._close_and_log(0)
+
+
+@pytest.mark.parametrize("flow", ["pay_out", "pay_over_http"])
+def test_the_flow_gets_the_result_or_the_refusal(office, flow):
+    outcome = office.client.submit(flow, office.payout, key="p").outcome(WAIT_S)
+    assert Paid.model_validate(outcome.value) == Paid(transfer="t1", fee=Decimal("0.10"))
+    office.bank.switch("refusing", on=True)
+    assert office.client.submit(flow, office.payout).outcome(WAIT_S).code == "OVER_LIMIT"
+    assert office.bank.payouts() == 1
+    assert re.search("perform_pay +DONE", office.run("raytx show p"))
+    office.check_books()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_operator_supplies_the_result_that_was_lost(office, restarts):
+    office.submit(trouble="garbled")
+    if restarts:
+        office.restart()
+    resolve = "raytx resolve p pay --reason served"
+    assert "perform_pay would have returned" in office.run(resolve)
+    assert "does not fit" in office.run(f"{resolve} --result 7")
+    office.run(f"{resolve} --result '{FOUND}'")
+    assert Paid.model_validate(office.outcome().value).fee == Decimal("0.25")
+    assert office.bank.payouts() == 1
+    office.check_books()
+
+
+def test_a_cancel_of_an_unserved_call_needs_its_retries_to_be_paused(office):
+    office.submit(trouble="broken")
+    assert "raytx pause --service bank" in office.run("raytx cancel p --not-served")
+    office.run("raytx pause --service bank --reason outage")
+    office.run("raytx cancel p --not-served")
+    assert office.outcome().code == "E_CANCELLED"
+    office.bank.switch("broken", on=False)
+    office.run("raytx resume --service bank")
+    office.check_books()
+    assert office.bank.payouts() == 0
+    # Nothing was kept, so a filter may redrive it.
+    office.run("raytx redrive --flow pay_out --include cancelled --yes --reason again")
+    until(office.bank.payouts, 1)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_parked_flow_refuses_every_cancel_and_continues_after_a_retry(office, restarts):
+    office.parked("closed")
+    if restarts:
+        office.restart()
+    with pytest.raises(DefiniteError, match=r"E_TOO_LATE.*step 'pay'.*may_abort=True"):
+        office.client.cancel(key="p").outcome(WAIT_S)
+    for command in "raytx cancel p", "raytx cancel p --not-served":
+        assert "step 'pay' has taken effect" in office.run(command)
+    office.bank.switch("closed", on=False)
+    office.run("raytx retry p")
+    assert office.outcome().committed
+    assert office.bank.payouts() == 1
+    office.check_books()
+
+
+def test_the_advice_of_show_ends_a_flow_that_cannot_continue(office):
+    office.parked("closed")
+    assert "E_STILL_OPEN" in office.run("raytx forget p --yes --json")
+    office.run(re.search("`(raytx resolve .*?)`", office.run("raytx show p"))[1])
+    assert "step 'pay'" in office.outcome().message
+    assert re.search("perform_pay +KEPT", office.run("raytx show p"))
+    office.check_books()
+    office.run("raytx forget p --yes")
+    stored = b"".join(path.read_bytes() for path in office.data.rglob("*.db*"))
+    assert b"perform" in stored
+    assert b"Ann Example" not in stored
+    office.check_books()
+
+
+def test_an_operator_can_resolve_a_sleeper_but_not_cancel_it(office):
+    office.asleep()
+    assert "step 'pay' has taken effect" in office.run("raytx cancel p")
+    office.run("raytx resolve p --reason refunded")
+    assert not office.outcome().committed
+    office.check_books()
+
+
+def test_a_redrive_pays_again_only_if_it_names_the_transaction(office):
+    office.asleep()
+    office.client.signal(CONFIRMED, False, key="p").answer(WAIT_S)
+    assert office.outcome().code == "DISPUTED"
+    office.check_books()
+    redrive = "raytx redrive --yes --reason again --include signalled --include submitted"
+    assert "step 'pay' was not undone" in office.run(f"{redrive} p")
+    assert "by id or key" in office.run(f"{redrive} --include kept --flow pay_and_confirm")
+    assert office.bank.payouts() == 1
+    office.run(f"{redrive} --include kept p")
+    until(office.bank.payouts, 2)
+
+
+@pytest.mark.parametrize("by_operator", [False, True])
+def test_the_cancel_of_a_series_reaches_the_successor(office, by_operator):
+    office.asleep("pay_rent")
+    if by_operator:
+        assert "successor is cancelled" in office.run("raytx cancel p --series")
+    else:
+        with pytest.raises(DefiniteError, match=r"E_TOO_LATE.*successor is cancelled"):
+            office.client.cancel(key="p", series=True).outcome(WAIT_S)
+    office.restart()
+    office.client.signal(CONFIRMED, True, key="p").answer(WAIT_S)
+    assert office.outcome().committed
+    office.check_books()
+    successor = office.client.lookup(key=f"after/{office.found().transaction}")
+    assert successor.outcome(WAIT_S).code == "E_CANCELLED"
+    assert office.bank.payouts() == 1
+
+
+def test_a_cancel_over_http_names_the_step(office):
+    office.asleep()
+    token = "secret".ljust(32, "-")
+    with TestClient(create_app(office.client, token=token)) as http:
+        headers = {"authorization": f"Bearer {token}"}
+        answer = http.post("/v1/transactions/cancel?key=p", headers=headers)
+    assert answer.status_code == 410
+    assert "step 'pay'" in answer.json()["detail"]
+
+
+@pytest.fixture
+def press(office):
+    """Follow a button of a transaction's page in the console, and send the form behind it."""
+    place = office.client.deployment.place
+    connection = ConsoleConnection(place)
+    connection.start()
+    until(lambda: connection.status.state, ConnectionState.ATTACHED)
+    site = build_site(Queries(place, APP), connection, Access())
+
+    def press(transaction, button, **filled):
+        shown = until(
+            lambda: re.search(
+                f'href="([^"]*)">{button}', browser.get(f"/transactions/{transaction}").text
+            )
+        )
+        page = browser.get(unescape(shown[1])).text
+        form = page[page.rindex('action="/acts"') :]
+        hidden = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form)
+        assert all(f'name="{name}"' in form for name in filled)
+        fields = {name: unescape(value) for name, value in hidden} | filled
+        headers = {"content-type": "application/x-www-form-urlencoded"}
+        body = urlencode({"reason": "asked the bank", **fields})
+        return browser.post("/acts", content=body, headers=headers)
+
+    with TestClient(site, base_url="http://127.0.0.1:8300") as browser:
+        yield press
+    connection.close()
+
+
+def test_the_console_takes_a_result(office, press):
+    transaction = office.submit(trouble="garbled")
+    assert press(transaction, "Enter the result", result="{").is_client_error
+    assert "does not fit" in press(transaction, "Enter the result", result="7").text
+    press(transaction, "Enter the result", result=FOUND)
+    assert office.outcome().committed
+
+
+def test_the_console_cancels_an_unserved_call(office, press):
+    transaction = office.submit(trouble="broken")
+    Operator(office.client).pause(service="bank", who="ann", reason="outage")
+    press(transaction, "Cancel", not_served="yes")
+    assert office.outcome().code == "E_CANCELLED"
+
+
+def test_the_console_resolves_a_parked_flow(office, press):
+    press(office.parked("closed"), "Resolve")
+    assert not office.outcome().committed
+
+
+def test_a_restored_flow_keeps_its_protection_and_pays_once(office):
+    office.submit("pay_and_confirm", trouble="broken")
+    office.run(f"raytx backup {office.data}-backup")
+    office.bank.switch("broken", on=False)
+    until(office.bank.payouts, 1)
+    office.client._close_and_log(0)
+    office.data = shutil.copytree(f"{office.data}-backup", f"{office.data}-new", symlinks=True)
+    office.start()
+    advice = until(lambda: re.search("`(.* --served) STEP", office.run("raytx reconcile")))
+    assert "E_TOO_LATE" in office.run("raytx cancel p")
+    office.run(f"{advice[1]} pay")
+    office.client.lookup(key="p").waiting().answer(WAIT_S)
+    assert "step 'pay' has taken effect" in office.run("raytx cancel p")
+    office.client.signal(CONFIRMED, True, key="p").answer(WAIT_S)
+    assert office.outcome().committed
+    assert office.bank.payouts() == 1
+
+
+@pytest.mark.slow
+def test_on_ray_neither_a_cancel_nor_crashes_abort_an_unanswered_call(head, tmp_path):
+    office = Office(tmp_path)
+    with running(office.data, APP) as office.client:
+        office.submit(trouble="garbled")
+        cancel = office.client.cancel(key="p")
+        for status in office.client.deployment.statuses():
+            if re.search("shard|bank", status["role"]):
+                send_signal(status["pid"], signal.SIGKILL)
+        office.bank.switch("garbled", on=False)
+        assert office.outcome().committed
+        assert cancel.outcome(WAIT_S).committed
+        assert office.bank.payouts() == 1
+        assert json.loads(office.run("raytx show p --json"))["decision"] == "COMMIT"
+        office.check_books()
