@@ -1,4 +1,4 @@
-"""Flows that await a bank's payout. The bank keeps its books in a folder, so it also runs on Ray."""
+"""Flows that await a bank's payout. The bank's books are files, so that it also runs on Ray."""
 
 import json
 from datetime import timedelta

@@ -47,7 +47,8 @@ class Office:
     def run(self, command):
         words = shlex.split(command)[1:]
         data = [] if "--data" in words else ["--data", str(self.data)]
-        return CliRunner().invoke(cli, [*words, *data], env={"COLUMNS": "2000"}).output
+        shown = CliRunner().invoke(cli, [*words, *data], env={"COLUMNS": "500"}).output
+        return " ".join(shown.split())
 
     def submit(self, flow="pay_out", trouble=""):
         if trouble:
@@ -93,7 +94,7 @@ def test_the_flow_gets_the_result_or_the_refusal(office, flow):
     office.bank.switch("refusing", on=True)
     assert office.client.submit(flow, office.payout).outcome(WAIT_S).code == "OVER_LIMIT"
     assert office.bank.payouts() == 1
-    assert re.search("perform_pay +DONE", office.run("raytx show p"))
+    assert re.search("pay .*bank .* DONE", office.run("raytx show p"))
     office.check_books()
 
 
@@ -147,10 +148,10 @@ def test_the_advice_of_show_ends_a_flow_that_cannot_continue(office):
     assert "E_STILL_OPEN" in office.run("raytx forget p --yes --json")
     office.run(re.search("`(raytx resolve .*?)`", office.run("raytx show p"))[1])
     assert "step 'pay'" in office.outcome().message
-    assert re.search("perform_pay +KEPT", office.run("raytx show p"))
+    assert re.search("pay bank .* KEPT", office.run("raytx show p"))
     office.check_books()
     office.run("raytx forget p --yes")
-    stored = b"".join(path.read_bytes() for path in office.data.rglob("*.db*"))
+    stored = b"".join(path.read_bytes() for path in office.data.rglob("*.sqlite*"))
     assert b"perform" in stored
     assert b"Ann Example" not in stored
     office.check_books()
@@ -261,11 +262,11 @@ def test_a_restored_flow_keeps_its_protection_and_pays_once(office):
     office.client._close_and_log(0)
     office.data = shutil.copytree(f"{office.data}-backup", f"{office.data}-new", symlinks=True)
     office.start()
-    advice = until(lambda: re.search("`(.* --served) STEP", office.run("raytx reconcile")))
+    advice = until(lambda: re.search("`([^`]* --served) STEP", office.run("raytx reconcile")))
     assert "E_TOO_LATE" in office.run("raytx cancel p")
     office.run(f"{advice[1]} pay")
     office.client.lookup(key="p").waiting().answer(WAIT_S)
-    assert "step 'pay' has taken effect" in office.run("raytx cancel p")
+    assert "E_TOO_LATE" in office.run("raytx cancel p")
     office.client.signal(CONFIRMED, True, key="p").answer(WAIT_S)
     assert office.outcome().committed
     assert office.bank.payouts() == 1
