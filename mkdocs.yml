@@ -45,6 +45,7 @@ nav:
           - how-to/django.md
           - how-to/long-lived-order.md
           - how-to/call-a-provider.md
+          - how-to/final-calls.md
           - how-to/stripe.md
           - how-to/mysql.md
           - how-to/http-service.md

@@ -81,23 +81,13 @@ class Cards(Service):
     def query_status(self, call: Call, reference: str) -> str:
         return self.intents.retrieve(reference).status
 
-    def prepare_capture(self, call: Call, reference: str) -> Refused | None:
+    def perform_capture(self, call: Call, reference: str) -> Refused | None:
         status = self.change(reference, self.intents.capture, "requires_capture")
         if status == "processing":
             raise RuntimeError(f"{reference} is still processing")
         if status == "canceled":
             return Refused("CAPTURE_DECLINED", f"the authorization of {call.reference} has lapsed")
         return None if status == "succeeded" else Refused("CAPTURE_DECLINED")
-
-    commit_capture = None  # the money has already moved
-
-    def rollback_capture(self, call: Call, reference: str, result: None) -> None:
-        status = self.intents.retrieve(reference).status
-        if status == "processing":
-            raise RuntimeError(f"{reference} is still processing")
-        if status == "succeeded" and not self.is_refunded(reference):
-            # Stripe refuses a second full refund, so this needs no stable key.
-            self.stripe.refunds.create({"payment_intent": reference})
 
     def perform_void(self, call: Call, reference: str) -> None:
         self.cancel(reference)

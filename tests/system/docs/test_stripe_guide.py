@@ -66,7 +66,7 @@ cards = Cards()
 call = Call("key", "request", 1, "transaction", "step")
 assert cards.prepare_hold(call, ("declined", 500)).code == "DECLINED"
 reference = cards.prepare_hold(call, ("visa", 500)).reference
-assert cards.prepare_capture(call, reference) is None
+assert cards.perform_capture(call, reference) is None
 assert cards.perform_refund(call, Payment(reference=reference, cents=100)) is None
 cards.perform_void(call, reference)
 """

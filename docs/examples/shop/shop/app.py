@@ -36,7 +36,7 @@ async def place(tx: Tx, purchase: Purchase) -> None:
 @Flow.define(services=[store, cards], example=an_order)
 async def capture(tx: Tx, order: OrderId) -> None:
     reference = await tx.step(store.prepare_capturing, order.id)
-    await tx.step(cards.prepare_capture, reference)
+    await tx.step(cards.perform_capture, reference)
 
 
 @Flow.define(services=[store, cards], example=an_order)

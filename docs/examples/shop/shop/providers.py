@@ -54,14 +54,9 @@ class Cards(Provider):
     ) -> None:
         await self.post(call, "/voids", LAPSED, NOT_FOUND, reference=call.reference)
 
-    async def prepare_capture(self, call: Call, reference: str) -> Refused | None:
+    async def perform_capture(self, call: Call, reference: str) -> Refused | None:
         ok = await self.post(call, "/captures", DECLINED, LAPSED, reference=reference)
         return None if ok else Refused("CAPTURE_DECLINED")
-
-    commit_capture = None  # the money has already moved
-
-    async def rollback_capture(self, call: Call, reference: str, result: None) -> None:
-        await self.post(call, "/refunds", NOT_FOUND, reference=reference)
 
     async def perform_void(self, call: Call, reference: str) -> None:
         await self.post(call, "/voids", LAPSED, NOT_FOUND, reference=reference)
