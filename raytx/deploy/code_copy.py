@@ -4,12 +4,13 @@ Every actor, including a restarted one, imports from the copy first (see `code_p
 happens to the original files. The copy contains the modules and packages that the app loads, except
 those that are installed. It also contains any other modules that the copied code mentions. The rest
 of the project is symlinked, so code that locates files through `__file__` still finds those files.
+So are the `private_files` inside packages, because the copy goes into backups and databases.
 A process that imports from the copy cannot write there; see `write_guard` and `foreign_files`.
 
 On a cluster, the copy is a whole folder, or is empty if the nodes have the code installed. Other
 machines get the copy from the database.
 
-A copy of a whole folder omits hidden files, virtual environments and data directories, so every
+A copy of a whole folder omits private files, virtual environments and data directories, so every
 node needs the app's dependencies installed.
 """
 
@@ -33,6 +34,7 @@ import msgspec
 
 from raytx.deploy.databases.own_databases import password_warnings
 from raytx.deploy.foreign_files import remove_own_files
+from raytx.deploy.private_files import is_private
 from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
 from raytx.deploy.unwatched import DRAFT, remove_folder, workshop_for
 from raytx.orchestrator.app_code.django_setup import PYPROJECT, settings_named_in
@@ -159,15 +161,14 @@ def _link_to_originals(copy: Path) -> None:
                 (copy / place).symlink_to(target)
 
 
-def pack_code(data_dir: Path, code: DeployedCode, *, with_hidden: bool = True) -> bytes:
+def pack_code(data_dir: Path, code: DeployedCode, *, with_hidden: bool = False) -> bytes:
     """Pack a copy for other machines. Hidden files, such as `.env`, may contain passwords."""
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as packed:
         for name in (CODE_MANIFEST, *code.files):
             path = data_dir / FOLDER / code.digest / name
-            # A copy that was unpacked from a replica's archive has at most links to hidden files.
-            is_copied = path.exists() and not path.is_symlink()
-            if (with_hidden and is_copied) or (path.exists() and not path.name.startswith(".")):
+            # An earlier release of raytx may have copied private files.
+            if path.exists() and (with_hidden or not is_private(path)):
                 packed.write(path, name)
     return archive.getvalue()
 
@@ -179,10 +180,15 @@ def duplicate_code(source_dir: Path, target_dir: Path, digest: str) -> None:
     """
     code = read_code(source_dir, digest)
     copy = source_dir / FOLDER / digest
-    needed = {str(copy / place) for place in (CODE_MANIFEST, *(code.files if code else ()))}
+    files = code.files if code else {}
+    originals = {str(copy / place): file.source for place, file in files.items()}
+    needed = {str(copy / CODE_MANIFEST), *originals}
 
     def copy_file(source: str, target: str) -> None:
-        if source in needed:
+        if source in originals and is_private(Path(source)):
+            # An earlier release of raytx has copied this file.
+            Path(target).symlink_to(originals[source])
+        elif source in needed:
             shutil.copy2(source, target)
         elif Path(source).is_file():
             with suppress(FileNotFoundError, PermissionError):
@@ -423,11 +429,15 @@ class _Project:
             if path.is_dir():
                 if not _is_foreign(path) and path.resolve() != self._data_dir:
                     self._take(path, whole=whole or _is_package(path), seen=seen | {real})
-            elif path.is_file() and (whole or path.suffix in _CODE) and os.access(path, os.R_OK):
+            elif (whole or path.suffix in _CODE) and _may_be_copied(path):
                 self.copied[path] = None
 
     def _is_kept(self, path: Path) -> bool:
         return path.name != "__pycache__" and path.resolve() != self._data_dir
+
+
+def _may_be_copied(path: Path) -> bool:
+    return path.is_file() and os.access(path, os.R_OK) and not is_private(path)
 
 
 def _is_package(folder: Path) -> bool:
@@ -533,7 +543,7 @@ def _without_dots(path: Path) -> Path:
 def _whole_folder(top: Path, data_dir: Path) -> _Project:
     """Collect all files in a folder, except hidden files and folders that are not the app's.
 
-    Hidden files are left out because they may contain passwords.
+    Hidden files are left out because they may contain passwords. Other private files are linked.
     """
     project = _Project(top, "app", data_dir)
     total = 0
@@ -542,7 +552,9 @@ def _whole_folder(top: Path, data_dir: Path) -> _Project:
         inner = (Path(folder, name) for name in sorted(folders))
         folders[:] = [path.name for path in inner if not _is_foreign(path) and path != data_dir]
         for path in (Path(folder, name) for name in sorted(names) if not name.startswith(".")):
-            if path.is_file():
+            if path.is_file() and is_private(path):
+                project.linked.append(path)
+            elif path.is_file():
                 total = total + path.stat().st_size
                 project.copied[path] = None
         if total > BYTES_MAX:

@@ -10,10 +10,14 @@ import os
 import shutil
 import subprocess
 import sys
+import zipfile
+from io import BytesIO
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raytx import App
 from raytx.deploy import code_copy
 from raytx.deploy.code_copy import (
     BYTES_MAX,
@@ -238,3 +242,46 @@ def test_a_restored_directory_uses_its_code_copy_if_the_app_is_not_found(
     assert add_deployed_code(directory, "restored_shop:app") == code.digest
     assert sys.path[-1] == entries_of(directory.path, code)[-1]
     assert add_deployed_code(DataDirectory(tmp_path / "new"), "no_such_shop:app") == ""
+
+
+KEY = "-----BEGIN PRIVATE KEY-----\nplum"
+PRIVATE = {
+    "shop/.env": "KEY=plum",
+    "shop/conf/.netrc": "plum",
+    "shop/.aws/credentials": "plum",
+    "shop/conf/live.env": "KEY=plum",
+    "shop/conf/client.p12": "plum",
+    "shop/conf/id_rsa": KEY,
+    "shop/account.json": f'{{"private_key": "{KEY}"}}',
+}
+
+
+def files_with_secrets(folder: Path) -> list[str]:
+    files = (Path(top, name) for top, _, names in os.walk(folder) for name in names)
+    return [one.name for one in files if not one.is_symlink() and b"plum" in one.read_bytes()]
+
+
+@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+def test_private_files_are_found_by_the_app_but_not_stored(
+    tmp_path, monkeypatch, is_from_earlier_release
+):
+    project = tmp_path / "project"
+    public = {"shop/__init__.py": "", "shop/ca.pem": "-----BEGIN CERTIFICATE-----"}
+    lay_out(project, public | PRIVATE)
+    data = tmp_path / "data"
+    data.mkdir()
+    with monkeypatch.context() as patched:
+        if is_from_earlier_release:
+            patched.setattr(code_copy, "is_private", lambda _: False)
+        found = SimpleNamespace(__name__="shop", __path__=[str(project / "shop")])
+        patched.setattr(code_copy, "sys", SimpleNamespace(modules={"shop": found}, path=[]))
+        code = code_copy.copy_code(data, App([], []))
+    assert bool(files_with_secrets(data)) == is_from_earlier_release
+    code_copy.duplicate_code(data, tmp_path / "backup", code.digest)
+    assert files_with_secrets(tmp_path / "backup") == []
+    for folder in data, tmp_path / "backup":
+        (entry,) = entries_of(folder, code)
+        assert {name: Path(entry, name).read_text() for name in PRIVATE} == PRIVATE
+    with zipfile.ZipFile(BytesIO(code_copy.pack_code(data, code))) as packed:
+        names = {Path(name).name for name in packed.namelist()}
+    assert names == {"code.json", "__init__.py", "ca.pem"}
