@@ -23,7 +23,7 @@ from raytx.orchestrator.app_code.import_path import source_file_of
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.codec import describe
-from raytx.orchestrator.values.redaction import REDACTED, redact
+from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
 from raytx.orchestrator.values.value_types import Secret
 
 # How much of an exception's text is shown, leaving room for the file and line in a message of 1,000
@@ -159,7 +159,7 @@ def describe_failure(error: BaseException, handler: Any = None) -> str:
     cause, *groups = _members(error)
     _collect(error, cause)
     secrets = _secrets(error)
-    text = clipped(_without(secrets, _text_of(cause)), SHOWN_CHARS_MAX)
+    text = clipped(without_secrets(secrets, _text_of(cause)), SHOWN_CHARS_MAX)
     if isinstance(cause, RuntimeError) and "attached to a different loop" in _text_of(cause):
         text = (
             "RuntimeError: an asyncio client is attached to a different loop: create all of a "
@@ -198,7 +198,7 @@ def app_line(steps: traceback.StackSummary, secrets: Iterable[str] = ()) -> str:
     # The stack has no frame of the app.
     if _is_raytx(at.filename) and not is_example:
         return ""
-    source = f": {clipped(_without(secrets, at.line), SOURCE_CHARS_MAX)}" if at.line else ""
+    source = f": {clipped(without_secrets(secrets, at.line), SOURCE_CHARS_MAX)}" if at.line else ""
     return f" ({source_file_of(at.filename)}, line {at.lineno}, in {at.name}{source})"
 
 
@@ -249,7 +249,7 @@ def app_test(files: Sequence[str]) -> Callable[[str], bool]:
 def traceback_end(error: BaseException, chars_max: int = TRACEBACK_CHARS_MAX) -> str:
     """Return the traceback from the app's code onwards, with causes and without secrets."""
     chain = list(islice(_causes(_members(error)[0]), CHAIN_MAX))
-    text = _without(_secrets(error), "\n".join(map(_trace, reversed(chain))))
+    text = without_secrets(_secrets(error), "\n".join(map(_trace, reversed(chain))))
     return text if len(text) <= chars_max else f"[...]{text[-chars_max:]}"
 
 
@@ -354,7 +354,8 @@ def _package(file: str) -> str:
     return ""
 
 
-def _without(secrets: Iterable[str], text: str) -> str:
+def without_secrets(secrets: Iterable[str], text: str) -> str:
+    """Redact a text, and remove these secrets wherever they occur in it."""
     for secret in sorted(secrets, key=len, reverse=True):
         text = text.replace(secret, REDACTED)
     return str(redact(text))
@@ -375,7 +376,12 @@ def _secrets(error: BaseException) -> set[str]:
         for frame, _ in traceback.walk_tb(error.__traceback__)
         if not _is_library(frame.f_code.co_filename)
     )
-    waiting = [value for frame in frames for value in _locals(frame)]
+    return secrets_in(map(_locals, frames))
+
+
+def secrets_in(values: Iterable[Any]) -> set[str]:
+    """Collect the texts of the values that have a secret type or name, in a limited search."""
+    waiting = list(values)
     found: set[str] = set()
     for _ in range(_VALUES_MAX):
         if not waiting:
@@ -384,12 +390,13 @@ def _secrets(error: BaseException) -> set[str]:
         if isinstance(value, Secret):
             found.update(_spellings(value.get_secret_value()))
         elif isinstance(value, BaseModel):
-            waiting.extend(vars(value).values())
+            waiting.append(vars(value))
         elif is_dataclass(type(value)):
             # Search these last, because a dataclass may be large or part of a cycle.
             waiting[:0] = (getattr(value, field.name, None) for field in fields(value))
         elif isinstance(value, dict):
             waiting.extend(value.values())
+            found.update(_named_secrets(value))
         elif isinstance(value, (list, tuple)):
             waiting.extend(value)
         elif isinstance(value, (set, frozenset)):
@@ -397,13 +404,19 @@ def _secrets(error: BaseException) -> set[str]:
     return found
 
 
-def _locals(frame: FrameType) -> list[Any]:
+def _named_secrets(values: dict[Any, Any]) -> Iterator[str]:
+    for name, value in islice(values.items(), _VALUES_MAX):
+        if type(name) is str and type(value) is str and is_secret_name(name):
+            yield from _spellings(value)
+
+
+def _locals(frame: FrameType) -> dict[str, Any]:
     """Return a frame's variables, unless the frame belongs to raytx.
 
     Reading a frame's variables makes the frame keep references to them. raytx's own frames are
     skipped because one of their variables may be the error that is being handled.
     """
-    return [] if _is_raytx(frame.f_code.co_filename) else list(frame.f_locals.values())
+    return {} if _is_raytx(frame.f_code.co_filename) else dict(frame.f_locals)
 
 
 def _spellings(secret: str | bytes) -> set[str]:

@@ -31,7 +31,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_deeper
 from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.readers import fail_fast_reader, input_reader
-from raytx.orchestrator.values.redaction import REDACTED, is_secret_name, redact
+from raytx.orchestrator.values.redaction import REDACTED, is_secret_name
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, has_type, is_node, schema_of
 from raytx.orchestrator.values.text_files import compression_of, encoding_of
 from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
@@ -170,7 +170,7 @@ def json_form(value: BaseModel, *, reveal_secrets: bool = False, base64: bool = 
 
 
 def redacted_form(value: BaseModel) -> Any:
-    """Like `json_form`, but hides everything that `redact` hides, even behind an alias."""
+    """Like `json_form`, but hides everything that `redact_declared` hides, even behind an alias."""
     source = value.model_dump(by_alias=False, warnings=False)
     return _merged(_dumped(value, base64=True), source, _redacted)
 
@@ -311,10 +311,7 @@ def _hidden(form: Any, source: Any, _name: str) -> Any:
 def _redacted(form: Any, source: Any, name: str) -> Any:
     if isinstance(source, Secret) or (is_secret_name(name) and form not in ("", None)):
         return REDACTED
-    if isinstance(form, dict):
-        return {redact(key): item for key, item in form.items()}
-    # The digits of a `Decimal` are an amount and not a card number.
-    return form if isinstance(form, list) or isinstance(source, Decimal) else redact(form)
+    return form
 
 
 def _items(text: _Text) -> Iterator[Document]:
@@ -427,7 +424,8 @@ class _Text:
         """Refuse the current document if it has too many parts, given its text up to `end`."""
         if end - self._at <= COLLECTIONS_MAX:
             return
-        collections = commas = 0
+        collections = 0
+        commas = 0
         for piece in _outside_strings(self._text[self._at : end]):
             collections += piece.count("[") + piece.count("{")
             commas += piece.count(",")

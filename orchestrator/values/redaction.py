@@ -1,89 +1,132 @@
 """Removes secrets from data and text that people see: logs, the console, the command line.
 
-In text, a card number is a run of 13 to 19 digits, which may be written in groups. The input that a
-pydantic `ValidationError` quotes is removed too.
+| Function | For | Hides |
+|---|---|---|
+| `redact` | messages, inputs and results | secret types and names, and text that looks secret |
+| `redact_declared` | values that a program reads | secret types and names |
+| `as_written` | transaction keys, business keys and labels | labels with secret names |
 """
 
 import re
+from base64 import b64decode
+from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 from raytx.orchestrator.limits import NESTING_MAX, escape_control_characters
+from raytx.orchestrator.values.card_numbers import is_card_number, replace_card_numbers
 from raytx.orchestrator.values.value_types import Secret
 
 REDACTED = "[redacted]"
-_SECRET_KEYS = frozenset(
-    {
-        "authorization",
-        "password",
-        "passwd",
-        "secret",
-        "token",
-        "api_key",
-        "card_number",
-        "pan",
-        "cvv",
-    }
-)
-_SECRET_SUFFIXES = ("_token", "_secret", "_password", "_api_key")
-# Only integers with 14 or more digits count as card numbers, because Unix milliseconds have 13.
-_CARD_DIGITS_INT_MIN = 10**13
-CARD_TOKEN = re.compile(r"(?<![A-Za-z0-9])tok_[A-Za-z0-9_\-]+")
-_BEARER = re.compile(r"(?i)\b(bearer|basic) +[A-Za-z0-9._~+/=\-]{4,}")
+# A name is secret if it ends like this, whatever its case and the marks between its words.
+_NAME_ENDING = r"""
+    (?: pass (?: word | wd | [_-]?phrase ) (?: [_-]? (?: confirm(?:ation)? | hash ) )?
+      | secret | token | cv[cv] | security [_-]? code
+      | (?: api | secret | private | access | signing | encryption ) [_-]? key
+      | card [_-]? (?: number | num | no )
+      | (?<![a-z0-9_]) (?: authorization | pan | pwd )
+    ) \d?
+"""
+_FLAGS = re.IGNORECASE | re.VERBOSE
+_ENDS_AS_SECRET = re.compile(rf"{_NAME_ENDING} \Z", _FLAGS)
 _ASSIGNED = re.compile(
-    r"(?i)\b((?:\w*_)?(?:authorization|password|passwd|secret|token|api_key|card_number|cvv)[\"']?\s*[=:]\s*)"
-    r"(?:\[redacted\]|\"[^\"]*\"|'[^']*'|[^\s,;}\])]+)"
+    rf"""
+    ( {_NAME_ENDING} \\?["']? \s*+ (?: => | [=:] ) \s*+ )
+    (?: \[redacted\]
+      | b?" (?: [^"\\\n] | \\. )*+ "? | b?' (?: [^'\\\n] | \\. )*+ '? | \\" [^"\n]*+ "?
+      | (?: (?: bearer | basic | token | apikey | key | bot ) \ ++ )?
+        (?: \[redacted\] | (?: [^\s,;}}\])"'`] | ["'`](?=\w) )++ )
+    )
+    """,
+    _FLAGS,
 )
+CARD_TOKEN = re.compile(r"(?<![A-Za-z0-9])tok_[A-Za-z0-9_\-]+")
+_API_KEY = re.compile(r"\b(?:[sr]k_(?:live|test)|whsec)_[A-Za-z0-9+/=_]{8,}")
+_PRIVATE_KEY = re.compile(
+    r"-----BEGIN [A-Z ]{0,30}PRIVATE KEY[A-Z ]{0,30}-----(?s:.*?)(?:-----END [A-Z ]{0,60}-----|\Z)"
+)
+_SCHEME = re.compile(r"(?i:\b(bearer|basic)) ++([A-Za-z0-9._~+/=\-]{4,})")
+_WORDS = re.compile(r"[A-Z]?[a-z]{1,15}(?:[-/][a-z]{1,15})?\.*")
+# A password may contain an unescaped @ or /, but the digits after a host are its port.
+_URL_LOGIN = re.compile(
+    r"""://(?P<user> [^\s/:"\[?\#]{0,256} )
+    (?: : (?P<password> [^\s/"]{0,1024} | (?! \d{1,5} [/?\#] ) [^\s"@]{1,256} ) )? @""",
+    re.VERBOSE,
+)
+# A longer user name without a password is taken for a token.
+_USER_CHARS_MAX = 19
 # Marks the end of a value that is quoted in the text of pydantic's ValidationError.
 _REPORTED_END = ", input_type="
 _REPORTED = re.compile(rf"input_value=.*?(?={_REPORTED_END})", re.DOTALL)
 # A quick filter. Text that does not match this pattern cannot match any other pattern here.
-_SUSPECT = re.compile(r"(?i)tok_|\d{4}|[=:]|bearer|basic")
-# Digits inside a transaction id (32 lower-case hexadecimal digits) are not a card number. Neither
-# is a position of the change feed, whose 16 digits begin with zeros.
-_CARD = re.compile(
-    r"(?P<position>\b000\d{13}-[0-9a-f]{1,32}\b)|"
-    r"(?<![0-9a-f])"
-    r"(?:\d{13,19}|\d{4}([ -])\d{4}\2\d{4}\2\d{1,7}|\d{4}([ -])\d{6}\3\d{5})"
-    r"(?![0-9a-f])"
-)
+_SUSPECT = re.compile(r"(?i)k_|\d{4}|[=:]|bearer|basic|whsec_|-----")
+_CARD_INTS = range(10**12, 10**19)
 
 
 def redact(value: Any, key: str = "", levels: int = NESTING_MAX) -> Any:
     """Copy plain data without its secrets, for display.
 
-    Secrets are `SecretStr` and `SecretBytes`, the values of secret keys, card tokens (`tok_...`)
-    and card numbers. Control characters are escaped, except newlines and tabs. `key` is the value's
-    key in its parent map. Lists and maps deeper than `levels` are left out.
+    Control characters are escaped, except newlines and tabs. `key` is the value's key in its parent
+    map. Lists and maps deeper than `levels` are left out.
     """
-    if isinstance(value, Secret) or (key and is_secret_name(key) and value not in ("", None)):
-        return REDACTED
-    if isinstance(value, str):
-        return _redact_text(value)
-    if isinstance(value, (dict, list, tuple)):
-        return _redact_items(value, levels)
-    if isinstance(value, int) and _CARD_DIGITS_INT_MIN <= value < 10**19:
-        return REDACTED
-    return (
-        value
-        if value is None or isinstance(value, (bool, int, float))
-        else _redact_text(str(value))
-    )
+    return _without_secrets(value, key, levels, _without_guessed)
 
 
-def _redact_items(value: dict[Any, Any] | list[Any] | tuple[Any, ...], levels: int) -> Any:
-    if levels == 0:
-        return REDACTED
-    if isinstance(value, dict):
-        return {
-            redact(name) if isinstance(name, str) else name: redact(item, str(name), levels - 1)
-            for name, item in value.items()
-        }
-    return [redact(item, "", levels - 1) for item in value]
+def redact_declared(value: Any) -> Any:
+    """Copy plain data without the values of secret types and names, and change nothing else."""
+    return _without_secrets(value, "", NESTING_MAX, _as_scalar)
+
+
+def as_written(name: Any) -> Any:
+    """Return a key, or a map of labels, without guessing, and with control characters escaped."""
+    if isinstance(name, dict):
+        return _without_secrets(name, "", NESTING_MAX, escape_control_characters)
+    return escape_control_characters(name)
+
+
+def redact_summary(summary: dict[str, Any]) -> dict[str, Any]:
+    """Redact a `TransactionSummary` that is plain data, except for what identifies it."""
+    names = ("transaction", "key", "business_key", "labels")
+    shown: dict[str, Any] = redact(summary)
+    return shown | {name: as_written(summary[name]) for name in names} | {"wait": summary["wait"]}
 
 
 def is_secret_name(key: str) -> bool:
-    name = key.lower()
-    return name in _SECRET_KEYS or name.endswith(_SECRET_SUFFIXES)
+    return _ends_as_secret(key[-64:])
+
+
+@lru_cache(4_096)
+def _ends_as_secret(key: str) -> bool:
+    return _ENDS_AS_SECRET.search(key.replace(" ", "_")) is not None
+
+
+def _without_secrets(value: Any, key: str, levels: int, shown: Callable[[Any], Any]) -> Any:
+    if isinstance(value, Secret) or (key and is_secret_name(key) and value not in ("", None)):
+        return REDACTED
+    if not isinstance(value, (dict, list, tuple)):
+        return shown(value)
+    if levels == 0:
+        return REDACTED
+    if not isinstance(value, dict):
+        return [_without_secrets(item, "", levels - 1, shown) for item in value]
+    return {
+        shown(name) if isinstance(name, str) else name: _without_secrets(
+            item, str(name), levels - 1, shown
+        )
+        for name, item in value.items()
+    }
+
+
+def _as_scalar(value: Any) -> Any:
+    return value if value is None or isinstance(value, (str, bool, int, float)) else str(value)
+
+
+def _without_guessed(value: Any) -> Any:
+    value = _as_scalar(value)
+    if isinstance(value, str):
+        return _redact_text(value)
+    is_card = isinstance(value, int) and int(value) in _CARD_INTS and is_card_number(f"{value:d}")
+    return REDACTED if is_card else value
 
 
 def _redact_text(text: str) -> str:
@@ -94,6 +137,35 @@ def _redact_text(text: str) -> str:
     # futile search through the rest of the text.
     head, end, tail = text.rpartition(_REPORTED_END)
     text = _REPORTED.sub(f"input_value={REDACTED}", head + end) + tail
-    text = _BEARER.sub(rf"\1 {REDACTED}", CARD_TOKEN.sub(REDACTED, text))
+    for pattern in (_PRIVATE_KEY, CARD_TOKEN, _API_KEY):
+        text = pattern.sub(REDACTED, text)
+    text = _SCHEME.sub(_without_credentials, text)
+    text = _URL_LOGIN.sub(_without_login, text)
     text = _ASSIGNED.sub(rf"\g<1>{REDACTED}", text)
-    return _CARD.sub(lambda found: found["position"] or REDACTED, text)
+    return replace_card_numbers(text, REDACTED)
+
+
+def _without_login(url: re.Match[str]) -> str:
+    user, password = url.groups()
+    if password:
+        # Another library may have masked the password already.
+        return f"://{user}:{REDACTED}@" if password.strip("*") else url[0]
+    # Many APIs take their key as the user name, with an empty password.
+    is_key = password is not None or len(user) > _USER_CHARS_MAX
+    return f"://{REDACTED}@" if user and is_key else url[0]
+
+
+def _without_credentials(found: re.Match[str]) -> str:
+    """Tell "Basic plan" and "bearer bonds" from the value of an `Authorization` header."""
+    scheme, credentials = found.groups()
+    is_basic = scheme.lower() == "basic"
+    is_secret = _is_login(credentials) if is_basic else not _WORDS.fullmatch(credentials)
+    return f"{scheme} {REDACTED}" if is_secret else found[0]
+
+
+def _is_login(text: str) -> bool:
+    try:
+        login = b64decode(f"{text.rstrip('.=')}==").decode()
+    except ValueError:
+        return False
+    return ":" in login and login.isprintable()

@@ -10,7 +10,7 @@ from raytx.orchestrator.values.added_fields import key_in, records_with
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.json_documents import json_form, redacted_form
 from raytx.orchestrator.values.plain import decode_plain, encode_in_order
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.redaction import redact_declared
 from raytx.orchestrator.values.schemas import is_plain_in_json
 
 
@@ -43,7 +43,7 @@ def stored_json(
 
 
 def _plain(payload: bytes, *, redacted: bool) -> Any:
-    return redact(decode_plain(payload)) if redacted else decode_plain(payload)
+    return redact_declared(decode_plain(payload)) if redacted else decode_plain(payload)
 
 
 def _with_model(model: type[BaseModel], payload: bytes, *, redacted: bool) -> StoredJson | None:
@@ -77,7 +77,7 @@ def _align(value: Any, form: Any, stored: Any, today: Any, *, redacted: bool) ->
         unknown = {key: part for key, part in old.items() if key not in new}
         if unknown and written is not None and written.keys().isdisjoint(unknown):
             new.update(unknown)
-            written.update(redact(unknown) if redacted else unknown)
+            written.update(redact_declared(unknown) if redacted else unknown)
             is_whole = False
     return is_whole
 

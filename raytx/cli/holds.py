@@ -1,7 +1,7 @@
 """`raytx holds`: which waiting flows hold which keys."""
 
 from contextlib import closing
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import Annotated
 
 import typer
@@ -42,8 +42,8 @@ def holds(
         found = stored_holds(store).listed(prefix)
     if len(found) > limit:
         print_note(f"showing {limit:,} of {len(found):,}: give a longer prefix or a higher --limit")
-    shown = [replace(hold, key=redact(hold.key)) for hold in found[:limit]]
-    rows = [(hold.key, f"{hold.amount:,}", hold.transaction) for hold in shown]
+    shown = found[:limit]
+    rows = [(redact(hold.key), f"{hold.amount:,}", hold.transaction) for hold in shown]
     text = make_table("key", "amount", "transaction", rows=rows) if rows else "no matching holds"
     print_result(
         {"holds": [asdict(hold) for hold in shown], "total": len(found)}, text, as_json=as_json

@@ -9,7 +9,6 @@ import io
 import json
 import os
 import re
-import shlex
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -36,6 +35,7 @@ from raytx.orchestrator.extras import beyond_slim
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.shell_words import shell_word
 from raytx.orchestrator.wire.statuses import ActorStatus
 
 EXIT_BAD = 1
@@ -156,7 +156,7 @@ def complete_commands(text: str) -> str:
     """Add the user's `--data` to the commands in a message, so they can be copied and run."""
     if Typed.data is None:
         return text
-    option = f" --data {shlex.quote(str(Typed.data))}"
+    option = f" --data {shell_word(Typed.data)}"
     return _COMMAND.sub(lambda found: f"`{found[1]}{option}`", text)
 
 

@@ -40,7 +40,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.reader import Change, LogFollower, TransactionSummary
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.redaction import as_written, redact, redact_declared, redact_summary
 
 WIDE = 130
 # A transaction normally ends within this time after its decision.
@@ -80,7 +80,7 @@ def list_transactions(
         page = msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
         found = find_orders(log, page) if fold else log.find(page)
         children = subflow_children(log, found) if fold else {}
-        values = returned_values(log, found)
+        values = returned_values(log, found, redact_declared if as_json else redact)
         redriven = redriven_attempts(log, found)
         if not found:
             print_note(unknown_code_hint(query.code, log))
@@ -122,7 +122,7 @@ def transactions_table(
         ),
         "state": _state,
         "flow": lambda row: _flow(row, is_wide=is_wide),
-        "key": lambda row: redact(row.business_key or row.key) or "-",
+        "key": lambda row: as_written(row.business_key or row.key) or "-",
         "began": lambda row: iso(row.began_ms),
         "age": lambda row: format_duration(max(now_ms - row.began_ms, 0)),
         "code": lambda row: ", ".join(dict.fromkeys(code for code, _ in _reasons(row))),
@@ -204,7 +204,7 @@ def _summary_json(one: TransactionSummary) -> dict[str, Any]:
         for step in one.parked_steps
     ]
     found = msgspec.to_builtins(one) | {"parked_steps": [["parked", *step] for step in parked]}
-    return {**redact(found), "transaction": one.transaction, "wait": wait_json(one.wait)}
+    return redact_summary(found) | {"wait": wait_json(one.wait)}
 
 
 def _flow(row: TransactionSummary, *, is_wide: bool) -> str:
@@ -278,7 +278,7 @@ def _print_change(change: Change, *, as_json: bool) -> None:
     transaction = {
         "transaction": summary.transaction,
         "saga": summary.saga,
-        "business_key": redact(summary.business_key),
+        "business_key": as_written(summary.business_key),
         "sequence": record.sequence,
     }
     for _, event in log_events(record):

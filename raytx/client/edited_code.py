@@ -10,6 +10,7 @@ from raytx.deploy.reloads.reload import reload_code
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.orchestrator.values.shell_words import shell_word
 
 # The app that this program last gave to each deployment that it has started on Ray, by supervisor.
 _STARTED: dict[ProcessId, App] = {}
@@ -43,7 +44,7 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
         reload_code(place, warn=_warn)
         _STARTED[record.owner] = deployment.app
         return
-    how = f"run `raytx reload --data {place.data}`"
+    how = f"run `raytx reload --data {shell_word(place.data)}`"
     if record.in_one_process:
         how = "restart `raytx up --in-process`"
     elif record.in_process:

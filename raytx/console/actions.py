@@ -173,10 +173,7 @@ class ActionPages:
             return self.login_page(request, error.message, 400)
         is_new = not request.state.user
         if token is not None and is_new and not token.matches(form.get("token", "")):
-            problem = (
-                "Wrong token. It was printed when the console first started, and is stored in "
-                "the file console.token."
-            )
+            problem = "Wrong token. Open the link that the server has printed, or copy the token."
             return self.login_page(request, problem, 403)
         request.state.guard.start_session(request, name)
         return RedirectResponse(_local_path(form.get("next", "")), 303)

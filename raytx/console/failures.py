@@ -12,7 +12,7 @@ from raytx.admin.transactions.folding import order_of
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.undone_work import is_failure
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.redaction import as_written, redact
 from raytx.orchestrator.wire.records import Parked
 
 # The number of transactions that each search reads.
@@ -74,7 +74,7 @@ def failure_groups(log: LogReader) -> list[FailureGroup]:
     groups = []
     for cause, members in by_cause.items():
         newest = max(members.values())
-        newest = newest._replace(key=redact(newest.key), message=redact(newest.message))
+        newest = newest._replace(key=as_written(newest.key), message=redact(newest.message))
         pages = [by_code[cause.code]] if cause.code in by_code else others
         is_cut = any(len(page) == READ_MAX for page in pages)
         shown = cause._replace(place=redact(cause.place))

@@ -46,7 +46,8 @@ from raytx.orchestrator.telemetry.event_log import failed_attempts, iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.redaction import as_written, redact
+from raytx.orchestrator.values.shell_words import shell_word
 from raytx.orchestrator.wire.statuses import ActorStatus
 from raytx.web_safety.pages import templates_of
 
@@ -460,7 +461,7 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
     if connection.state is ConnectionState.ATTACHED and not observed.actors:
         is_new = observed.now_ms - connection.since_ms < SAMPLE_AGE_MS_MAX
         problem = "Waiting for the actors to report their state"
-        remedy = f"if this persists, check them with `raytx status --data {data}`"
+        remedy = f"if this persists, check them with `raytx status --data {shell_word(data)}`"
         yield Alert("no statuses", "info" if is_new else "warn", problem, remedy)
     advice = diagnosis.apply_rules(observed)
     for one in incidents(one for one in advice if observed.actors or one.rule in _RULES_WHILE_DOWN):
@@ -491,11 +492,12 @@ def _connection_alerts(connection: ConnectionStatus, mode: RunMode, data: str) -
     state, since_ms, reason = connection
     if state is ConnectionState.DOWN:
         problem = "The deployment is down. These pages are read-only."
-        remedy = f"start it: `{mode.up} --data {data}`"
+        remedy = f"start it: `{mode.up} --data {shell_word(data)}`"
         yield Alert(state, "bad", problem, remedy, since_ms=since_ms, exact=False)
     elif state is ConnectionState.LOST:
         problem = f"The deployment cannot be reached: {reason}"
-        remedy = f"check it with `raytx status --data {data}`; the console keeps trying to connect"
+        status = f"raytx status --data {shell_word(data)}"
+        remedy = f"check it with `{status}`; the console keeps trying to connect"
         yield Alert(state, "bad", problem, remedy, since_ms=since_ms)
     elif state is ConnectionState.STARTING:
         problem = f"Not connected yet: {reason}"
@@ -517,7 +519,7 @@ def _templates() -> Environment:
     templates.filters.update(
         iso=iso, duration=number_text.format_duration, number=number, plural=plural
     )
-    templates.filters.update(redact=redact, code_marked=code_marked)
+    templates.filters.update(redact=redact, as_written=as_written, code_marked=code_marked)
     templates.filters.update(aborted_remedy=aborted_remedy_of, parked_remedy=parked_remedy_of)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted, order=order_of)
     return templates

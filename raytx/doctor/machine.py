@@ -32,6 +32,7 @@ from raytx.orchestrator.storage.sqlite.file_system import (
     is_unsafe,
 )
 from raytx.orchestrator.storage.system import processor_count, require_ray_support, sync_file
+from raytx.orchestrator.values.shell_words import shell_word
 
 PYTHON_MIN = (3, 11)
 # The versions that pyproject.toml allows.
@@ -198,9 +199,9 @@ def permissions(machine: Machine) -> Diagnosis:
         return report(Health.OK, f"{data}, not created yet")
     if mode & 0o077 and readable:
         found = f"mode {mode:04o}, and others can read {readable[0]}"
-        return report(Health.BAD, found, f"chmod -R go= {data}")
+        return report(Health.BAD, found, f"chmod -R go= {shell_word(data)}")
     if mode & 0o077:
-        return report(Health.WARN, f"mode {mode:04o}", f"chmod 700 {data}")
+        return report(Health.WARN, f"mode {mode:04o}", f"chmod 700 {shell_word(data)}")
     return report(Health.OK, str(data))
 
 

@@ -12,7 +12,7 @@ from raytx.admin.audit.rules import Check, Violation
 from raytx.admin.number_text import plural
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.redaction import as_written
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import Decision, Resolved, StoredTransaction
@@ -135,7 +135,8 @@ class BarrierAudit:
     def _describe(self, barrier: Barrier) -> str:
         return (
             f"{self._subject} has step {barrier.contents.step!r} of the order "
-            f"{redact(barrier.contents.key)!r} as {barrier.stage.name}, but the log has no such "
+            f"{as_written(barrier.contents.key)!r} as {barrier.stage.name}, but the log has no "
+            "such "
             "transaction: follow `raytx reconcile`, finish or undo the order, and run "
             f"`raytx settle --accept-loss {self.service}`"
         )

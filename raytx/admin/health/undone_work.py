@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from raytx.admin.number_text import plural
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS
+from raytx.orchestrator.values.shell_words import shell_word
 from raytx.orchestrator.wire.log_messages import SkipCause, Undone
 from raytx.orchestrator.wire.statuses import ActorStatus
 
@@ -46,10 +47,11 @@ def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
         f"{plural(count, 'started or scheduled transaction')} of {last.name} aborted with "
         f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
     )
+    options = f"--flow {last.name} --code {shell_word(last.code)}"
     return what, (
-        f"nothing retries these: `raytx list --flow {last.name} --code {last.code}` lists them, "
+        f"nothing retries these: `raytx list {options}` lists them, "
         f"and `raytx show {last.example}` has the latest one's input and cause. Once the cause is "
-        f"fixed, `raytx redrive --flow {last.name} --code {last.code}` runs them again"
+        f"fixed, `raytx redrive {options}` runs them again"
     )
 
 

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from raytx.admin.timeline.steps import StepView
 from raytx.orchestrator.core.policy.pivots import Protection, protection_of
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
+from raytx.orchestrator.values.shell_words import shell_word
 from raytx.orchestrator.wire.records import StepAnswer, StoredTransaction
 
 
@@ -54,7 +55,7 @@ def advice_on_pivot(stored: StoredTransaction, protection: Protection | None) ->
 
 
 def command_if_served(transaction: str, step: str) -> str:
-    return f"`raytx resolve {transaction} {step} --result JSON --reason served`"
+    return f"`raytx resolve {transaction} {shell_word(step)} --result JSON --reason served`"
 
 
 def command_if_unserved(transaction: str) -> str:

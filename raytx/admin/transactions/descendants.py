@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raytx.admin.number_text import plural
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.redaction import as_written
 
 # The search reads no further children once it has found this many, or has read this many batches
 # of parents. Each generation of a chain takes a batch.
@@ -153,7 +153,7 @@ def _detailed(log: LogReader, child: ChildView) -> ChildView:
     """Redact the key, and read why the child is parked. Counting needs neither."""
     found = log.lookup(child.transaction) if child.parked else None
     code = found.parked_steps[0].code if found and found.parked_steps else child.code
-    return replace(child, key=child.key if child.role else redact(child.key), code=code)
+    return replace(child, key=child.key if child.role else as_written(child.key), code=code)
 
 
 def _listed(root: str, found: Sequence[ChildView]) -> Iterator[ChildView]:

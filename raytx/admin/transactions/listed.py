@@ -1,7 +1,7 @@
 """Details for the lists of transactions: redacted return values, and the attempts of redrives."""
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raytx.admin.timeline.steps import shown_value
@@ -14,18 +14,20 @@ from raytx.orchestrator.values.redaction import redact
 LISTED_BYTES_MAX: Final = 4_096
 
 
-def returned_values(log: LogReader, listed: Iterable[TransactionSummary]) -> dict[str, Any]:
+def returned_values(
+    log: LogReader, listed: Iterable[TransactionSummary], hide: Callable[[Any], Any] = redact
+) -> dict[str, Any]:
     """Return the values by transaction. A flow that has returned None is left out."""
     values = {
-        stored.begun.transaction: _shown(stored.decided.flow.value)
+        stored.begun.transaction: _shown(stored.decided.flow.value, hide)
         for stored in log.with_values(listed)
         if stored.decided and stored.decided.flow
     }
     return {transaction: value for transaction, value in values.items() if value is not None}
 
 
-def _shown(value: bytes) -> Any:
-    return f"{len(value)} bytes" if len(value) > LISTED_BYTES_MAX else redact(shown_value(value))
+def _shown(value: bytes, hide: Callable[[Any], Any]) -> Any:
+    return f"{len(value)} bytes" if len(value) > LISTED_BYTES_MAX else hide(shown_value(value))
 
 
 def one_line(value: object, chars_max: int) -> str:

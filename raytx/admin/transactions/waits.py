@@ -1,7 +1,7 @@
 """Describes what transactions are waiting for: locks, events and timers.
 
 Lock waiters exist only in the memory of a running service. Keys and event items are users' text,
-so they are redacted here.
+so they are redacted here, except for the item that a program needs to send the event.
 """
 
 from collections.abc import Iterable, Sequence
@@ -154,7 +154,7 @@ def event_name(event: str, item: str) -> str:
 def wait_json(wait: FlowWait | None) -> dict[str, Any] | None:
     if wait is None:
         return None
-    found = {"event": wait.event, "item": redact(wait.item)}
+    found = {"event": wait.event, "item": wait.item}
     times = {"since_ms": wait.since_ms, "until_ms": wait.until_ms}
     return {**found, **times, **({"any_of": list(wait.any_of)} if wait.any_of else {})}
 

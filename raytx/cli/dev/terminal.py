@@ -19,7 +19,7 @@ from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import SUPERVISOR, iso
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.redaction import as_written, redact
 
 _POLL_S: Final = 0.05
 _VALUE_CHARS_MAX: Final = 80
@@ -129,7 +129,7 @@ def _subject(fields: re.Match[str]) -> str:
 
 
 def _name_of(order: TransactionSummary) -> str:
-    key = " ".join(redact(order.business_key or order.key).split())
+    key = " ".join(as_written(order.business_key or order.key).split())
     return f"{order.saga}  {key or order.transaction[:ID_CHARS]}"
 
 

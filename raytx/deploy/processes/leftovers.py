@@ -19,6 +19,7 @@ from raytx.orchestrator.storage.processes import (
     is_local,
     this_process,
 )
+from raytx.orchestrator.values.shell_words import shell_word
 
 # The prefix of a driver's log file. A driver is connected to the head, but the head did not start
 # the driver.
@@ -86,7 +87,7 @@ def refuse_surviving_actors(place: Place) -> None:
         raise DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
             f"actors of the last deployment on {place.data} may still run on the Ray cluster "
-            f"{last.address}: remove them with `raytx down --data {place.data}`",
+            f"{last.address}: remove them with `raytx down --data {shell_word(place.data)}`",
         )
 
 

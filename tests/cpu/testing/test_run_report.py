@@ -157,3 +157,27 @@ def test_a_report_lists_the_flows_and_handlers_without_secrets(tested, part):
     assert "gets append" in messages
     assert "gets append" not in story
     assert "hunter" not in text + trace
+
+
+class Forgetful(Service):
+    name = "forgetful"
+
+    def prepare_note(self, state: State, text: str) -> None:
+        state["note"] = f"{text}!"
+
+    def commit_note(self, state: State, text: str, result: None) -> None:
+        raise ValueError(f"cannot keep {text}")
+
+    def rollback_note(self, state: State, text: str, result: None) -> None: ...
+
+
+def test_a_report_hides_an_examples_secret_that_has_left_its_field(tested):
+    async def note(tx: Tx, loan: Loan) -> None:
+        await tx.step("forgetful.note", loan.api_key)
+
+    flow = Flow(
+        name="note", input=Loan, run=note, services=[Forgetful()], example=lambda _: Loan(title="t")
+    )
+    told = tested(App(flows=[flow]), parts=("contract",))
+    assert "cannot keep [redacted]" in str(told["violations"])
+    assert "hunter" not in str(told)

@@ -56,7 +56,8 @@ def printed(data: Path, *arguments: str) -> str:
     app = ["--app", market.PATH] if arguments[0] == "show" else []
     result = run(*arguments, "--data", data, *app)
     assert result.exit_code == 0, result.output
-    assert not re.search("canary|tok_item", result.stdout)
+    # A program needs a wait's item to send the event.
+    assert not re.search("canary" if "--json" in arguments else "canary|tok_item", result.stdout)
     return result.stdout
 
 
@@ -103,7 +104,7 @@ def test_show_describes_a_sleeping_flow(data: Path) -> None:
     assert "raytx signal" not in printed(data, "show", TIMER) + printed(data, "show", CANCELLED)
     assert json.loads(printed(data, "show", WITH_ITEM, "--json"))["flow"]["wait"][
         "item"
-    ].startswith("[redacted]")
+    ].startswith("tok_item")
 
 
 def test_show_describes_a_committed_flow(data: Path) -> None:

@@ -59,7 +59,7 @@ def at(number: int, **changes: object) -> TransactionSummary:
     ("one", "told"),
     [
         (ABORTED, ("order-1", "aborted", "place_order", "OUT_OF_STOCK")),
-        (PARKED, ("[redacted]", "committing parked", "place_order", "UNDELIVERABLE")),
+        (PARKED, ("tok_secret", "committing parked", "place_order", "UNDELIVERABLE")),
         (at(2, business_key="", state="preparing", code=""), ("key", "preparing", "place_order")),
         (at(3, version=2, code="E_TIMEOUT"), ("order-1", "place_order v2", "E_TIMEOUT")),
         (
