@@ -45,6 +45,10 @@ class Invoice(BaseModel):
     lines: list[Line]
 
 
+class Mailing(BaseModel):
+    addresses: list[str]
+
+
 class Store(DatabaseService):
     name = "store"
 
@@ -94,7 +98,12 @@ async def bill(tx: Tx, invoice: Invoice) -> None:
     tx.after_commit(mail.perform_send, len(invoice.lines))
 
 
-app = App(flows=[take, announce, collect, bill])
+@Flow.define(services=[mail])
+async def circulate(tx: Tx, mailing: Mailing) -> None:
+    tx.after_commit(mail.perform_send, len(mailing.addresses))
+
+
+app = App(flows=[take, announce, collect, bill, circulate])
 
 
 def direct_steps(client: Any, count: int, *, aborts: bool = False) -> None:
@@ -121,8 +130,13 @@ def invoice_of(count: int) -> Invoice:
     return Invoice(lines=[Line(sku=f"sku-{n:09}", quantity=1, cents=1999) for n in range(count)])
 
 
-def submit_invoice(client: Any, invoice: Invoice) -> None:
-    assert client.submit(bill, invoice, deadline_ms=DEADLINE_MS).outcome().committed
+def mailing_of(count: int) -> Mailing:
+    """Return an input that has 25 bytes for each address."""
+    return Mailing(addresses=[f"{number:011}@shop.example" for number in range(count)])
+
+
+def submit_input(flow: Any, client: Any, data: BaseModel) -> None:
+    assert client.submit(flow, data, deadline_ms=DEADLINE_MS).outcome().committed
 
 
 class Case(NamedTuple):
@@ -137,7 +151,8 @@ CASES: Final = {
     "undone": Case(partial(direct_steps, aborts=True), 100),
     "after_commit": Case(after_commit_steps, 100),
     "events": Case(events, 50),
-    "input": Case(submit_invoice, 10_000, invoice_of),
+    "input_of_texts": Case(partial(submit_input, circulate), 16_000, mailing_of),
+    "input_of_models": Case(partial(submit_input, bill), 10_000, invoice_of),
 }
 
 
