@@ -35,7 +35,7 @@ _ASSIGNED = re.compile(
     (?: \[redacted\]
       | b?" (?: [^"\\\n] | \\. )*+ "? | b?' (?: [^'\\\n] | \\. )*+ '? | \\" [^"\n]*+ "?
       | (?: (?: bearer | basic | token | apikey | key | bot ) \ ++ )?
-        (?: \[redacted\] | (?: [^\s,;}}\])"'`] | ["'`](?=\w) )++ )
+        (?: \[redacted\] | (?: [^\s,;}}\])"'`] | [,;)"'`] (?=\w) (?! \w{{1,32}} [=:] ) )++ )
     )
     """,
     _FLAGS,
@@ -49,8 +49,8 @@ _SCHEME = re.compile(r"(?i:\b(bearer|basic)) ++([A-Za-z0-9._~+/=\-]{4,})")
 _WORDS = re.compile(r"[A-Z]?[a-z]{1,15}(?:[-/][a-z]{1,15})?\.*")
 # A password may contain an unescaped @ or /, but the digits after a host are its port.
 _URL_LOGIN = re.compile(
-    r"""://(?P<user> [^\s/:"\[?\#]{0,256} )
-    (?: : (?P<password> [^\s/"]{0,1024} | (?! \d{1,5} [/?\#] ) [^\s"@]{1,256} ) )? @""",
+    r"""://(?P<user> [^\s/:"\[?\#]* )
+    (?: : (?P<password> [^\s/"]* | (?! \d{1,5} [/?\#] ) (?: (?!://) [^\s"@] )++ ) )? @""",
     re.VERBOSE,
 )
 # A longer user name without a password is taken for a token.
@@ -148,8 +148,9 @@ def _redact_text(text: str) -> str:
 def _without_login(url: re.Match[str]) -> str:
     user, password = url.groups()
     if password:
-        # Another library may have masked the password already.
-        return f"://{user}:{REDACTED}@" if password.strip("*") else url[0]
+        # A library may have masked the password already, and a message may explain a URL's form.
+        is_placeholder = password.strip("*") in ("", "PASSWORD")
+        return url[0] if is_placeholder else f"://{user}:{REDACTED}@"
     # Many APIs take their key as the user name, with an empty password.
     is_key = password is not None or len(user) > _USER_CHARS_MAX
     return f"://{REDACTED}@" if user and is_key else url[0]

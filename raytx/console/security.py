@@ -147,7 +147,8 @@ class Guard:
                 "This console does not accept that host name.",
                 "Use its IP address, or start it with `--allow-host NAME` if the name is correct.",
             )
-        path = request.url.path
+        # `request.url` is built with the Host header, so it may have another path than the route.
+        path = request.scope["path"]
         if path.startswith(STATIC_PREFIX):
             return None
         if "id" not in request.session or request.session["id"] in self._ended_s:

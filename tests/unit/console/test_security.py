@@ -213,6 +213,12 @@ def test_without_the_token_no_page_is_readable(guarded, path):
         assert str(guarded.directory.path) not in text
 
 
+@pytest.mark.parametrize("host", ["localhost/static/", "localhost/login?", "localhost/login#"])
+def test_a_host_header_cannot_make_a_page_public(guarded, host):
+    answer = guarded.browser().get("/transactions", headers={"host": host})
+    assert answer.status_code == 303
+
+
 def test_without_the_token_no_action_is_run(guarded):
     browser = guarded.browser()
     token = form_token(browser.get("/login").text)

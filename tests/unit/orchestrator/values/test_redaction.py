@@ -23,6 +23,9 @@ def test_a_feed_position_is_not_a_card_number(sequence: int, branch: str) -> Non
         ("postgresql://ann:pl/um+@db/shop", "postgresql://ann:*@db/shop"),
         ("smtp://ann@shop.example:plum@mail", "smtp://ann@shop.example:*@mail"),
         ("https://x-access-token:plum@git.example/a", "https://x-access-token:*@git.example/a"),
+        ("https://ann:12#pl?um@a/,https://bob:plum@b/", "https://ann:*@a/,https://bob:*@b/"),
+        (f"mysql://ann:{'plum%2F' * 300}@db", "mysql://ann:*@db"),
+        ("password=pl,um;x)y;user=ann", "password=*;user=ann"),
         ("https://plum:@pay.example", "https://*@pay.example"),
         ("https://0a1b2c3d4e5f6a7b8c9d0e@errors.example/1", "https://*@errors.example/1"),
         ("https://maps.example/?apiKey=plum", "https://maps.example/?apiKey=*"),
@@ -59,7 +62,7 @@ def test_a_secret_in_a_text_is_hidden(text: str, shown: str) -> None:
         "0.4242424242424242",
         "01a29e914242424242424242f0000001",
         "postgresql://ann@db:5432/shop http://[::1]:80/a@b http://shop:8080/u/ann@shop.example",
-        "postgresql://ann:***@db/shop",
+        "postgresql://ann:***@db/shop must be mysql://USER:PASSWORD@HOST",
         "japan: 3, tokens=2, monkey=1, card_authorization=a1, idempotency_key=k",
     ],
 )
