@@ -129,6 +129,7 @@ class ErrorCode(StrEnum):
     HELD = "E_HELD"
     UNKNOWN_SAGA = "E_UNKNOWN_SAGA"
     KEY_CONFLICT = "E_KEY_CONFLICT"
+    KEY_SPENT = "E_KEY_SPENT"
     OVERLOADED = "E_OVERLOADED"
     DRAINING = "E_DRAINING"
     UNAVAILABLE = "E_UNAVAILABLE"
@@ -252,6 +253,14 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "the key was already used with a different flow or input",
         "look up the key first, because its transaction may have committed; a retry must repeat "
         "the original flow and input, and unrelated work needs a key of its own",
+        parked_remedy=_REFUSED_SEND,
+        field="key",
+    ),
+    ErrorCode.KEY_SPENT: CatalogueEntry(
+        "the key belongs to a transaction that has ended and expired; the message has its day and "
+        "outcome",
+        "if this request repeats that transaction, use the outcome in the message; new work needs "
+        "a key of its own, such as one with its date",
         parked_remedy=_REFUSED_SEND,
         field="key",
     ),

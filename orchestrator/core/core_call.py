@@ -23,6 +23,7 @@ from raytx.orchestrator.core.policy.verdicts import AnyVerdict
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.log_messages import SpentKey
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Record
 
@@ -126,6 +127,9 @@ class CoreCall:
             f"the key is bound to transaction {transaction}, which has a different flow or input"
         )
         self.reject(caller, ErrorCode.KEY_CONFLICT, message)
+
+    def reject_spent_key(self, caller: ReplyTo, spent: SpentKey) -> None:
+        self.reject(caller, ErrorCode.KEY_SPENT, spent.describe())
 
     def reject_disk_full(self, caller: ReplyTo) -> None:
         message = (

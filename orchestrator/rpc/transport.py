@@ -27,6 +27,7 @@ from raytx.orchestrator.wire.log_messages import (
     RedoRequest,
     ScheduleMove,
     ScheduleState,
+    SpentKey,
     TakeReply,
     TakeRequest,
 )
@@ -42,7 +43,7 @@ RETRY_S = 0.05
 K = TypeVar("K")
 T = TypeVar("T")
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
-_LOADED = msgspec.msgpack.Decoder(list[StoredTransaction | str] | None)
+_LOADED = msgspec.msgpack.Decoder(list[StoredTransaction | SpentKey | str] | None)
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
 _APPEND = msgspec.msgpack.Decoder(AppendReply)
 _DUE = msgspec.msgpack.Decoder(list[DueSleeper])
@@ -145,11 +146,14 @@ class RemoteLog:
 
     async def load(
         self, keys: list[str], transactions: list[str], *, is_brief: bool = False
-    ) -> list[StoredTransaction]:
+    ) -> list[StoredTransaction | SpentKey]:
         return await self._load_in_parts(LoadRequest(keys, transactions, is_brief=is_brief))
 
+    async def load_by_id(self, transactions: list[str]) -> list[StoredTransaction]:
+        return await self._load_in_parts(LoadRequest([], transactions))
+
     async def load_unless_asleep(self, transactions: list[str]) -> list[StoredTransaction | str]:
-        """Like `load`, but return only the id of a sleeping flow that keeps all of its holds."""
+        """Like `load_by_id`, but return only the id of a sleeper that keeps all of its holds."""
         return await self._load_in_parts(LoadRequest([], transactions, sleepers_by_id=True))
 
     async def _load_in_parts(self, request: LoadRequest) -> list[Any]:
@@ -239,7 +243,7 @@ class RemoteOwners:
 
     async def flows(self, transactions: list[str]) -> dict[str, FlowRecords]:
         """Return the records of those transactions that are flows; raise like `position`."""
-        found = await RemoteLog(self._make_port).load([], transactions)
+        found = await RemoteLog(self._make_port).load_by_id(transactions)
         return {
             stored.begun.transaction: stored.flow for stored in found if stored.flow is not None
         }

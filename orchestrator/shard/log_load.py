@@ -8,12 +8,13 @@ from typing import Protocol
 
 from raytx.orchestrator.core.effects import Lookup
 from raytx.orchestrator.rpc.transport import call_until_answered
+from raytx.orchestrator.wire.log_messages import SpentKey
 from raytx.orchestrator.wire.records import StoredTransaction
 
 BATCH_MAX = 1_024
 WAITING_MAX = 16_384
 
-Found = tuple[Lookup, StoredTransaction | None]
+Found = tuple[Lookup, StoredTransaction | SpentKey | None]
 
 
 class LoadPort(Protocol):
@@ -21,8 +22,8 @@ class LoadPort(Protocol):
 
     async def load(
         self, keys: list[str], transactions: list[str], *, is_brief: bool
-    ) -> list[StoredTransaction]:
-        """Return the stored transactions that match these keys or ids.
+    ) -> list[StoredTransaction | SpentKey]:
+        """Return the stored transactions and spent keys that match these keys or ids.
 
         Raises:
             IndefiniteError: the log did not answer.
@@ -84,8 +85,10 @@ class Loader:
         found = await call_until_answered(
             lambda: self._port.load(keys, transactions, is_brief=is_brief)
         )
-        by_id = {stored.begun.transaction: stored for stored in found}
-        by_key = {stored.begun.key: stored for stored in found}
+        stored = [one for one in found if isinstance(one, StoredTransaction)]
+        by_id = {one.begun.transaction: one for one in stored}
+        by_key: dict[str, StoredTransaction | SpentKey] = {one.begun.key: one for one in stored}
+        by_key.update((one.key, one) for one in found if isinstance(one, SpentKey))
         self._deliver(
             [
                 (

@@ -214,6 +214,10 @@ class Scheduler:
             await self._move(tick_ms, answer.transaction)
             self._note("", "")
             return True
+        if answer.code == ErrorCode.KEY_SPENT:
+            # Somebody has run or cancelled this tick long in advance.
+            await self._move(tick_ms, cause=SkipCause.OPERATOR)
+            return True
         if answer.code == ErrorCode.PAUSED and schedule.missed == "none":
             await self._move(tick_ms, cause=SkipCause.PAUSED)
             return True

@@ -18,12 +18,14 @@ from raytx.orchestrator.storage.restores import (
     DEPLOYMENT_ID,
     INHERITED_LOSS_MS,
     LATE_CANCELS_MS,
+    NOTED_CALLS_MS,
     OTHER_KEYS_MS,
     RECEIPT_MARK,
     RESTORES,
     decode_restores,
 )
 from raytx.orchestrator.storage.tables import (
+    CALL_COLUMNS,
     FLOW_RECORD_COLUMNS,
     LABEL_COLUMNS,
     LAST_VERSION,
@@ -32,6 +34,7 @@ from raytx.orchestrator.storage.tables import (
     LOG_KIND,
     PURGED,
     SLEEPER_COLUMNS,
+    SPENT_KEY_COLUMNS,
     STATE_MIGRATIONS,
     VOTE_COLUMNS,
     Columns,
@@ -61,6 +64,7 @@ _LOG: Final = (
         "txn",
     ),
     Table("keys", "digest, begun_sequence", "digest"),
+    Table("raytx_spent_keys", SPENT_KEY_COLUMNS, "digest"),
     Table("raytx_labels", LABEL_COLUMNS, "txn, name"),
     Table("facets", "facet, stretch", "facet, stretch"),
     Table("parkings", "txn, sequence", "txn, sequence"),
@@ -77,6 +81,7 @@ _SERVICE: Final = (
     Table("ledger", LEDGER_COLUMNS, "txn, step"),
     Table("state", "key, value, crc", "key"),
     Table("locks", LOCK_COLUMNS, "txn, step"),
+    Table("calls", CALL_COLUMNS, "txn, step"),
     Table("epochs", "partition, epoch", "partition"),
 )
 _META: Final = (
@@ -96,6 +101,7 @@ _META: Final = (
     RECEIPT_MARK,
     OTHER_KEYS_MS,
     LATE_CANCELS_MS,
+    NOTED_CALLS_MS,
     BRANCHES,
     EXPIRED_COMMIT,
     LAST_VERSION,

@@ -8,12 +8,8 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.storage.formats import (
-    SCHEMAS_WITH_DECIDERS,
-    StoreSchemas,
-    schemas_of,
-    stored_schemas,
-)
+from raytx.orchestrator.storage.migrations.formats import StoreSchemas, schemas_of, stored_schemas
+from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA
 from raytx.orchestrator.storage.owner_lock import is_locked
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
@@ -24,7 +20,6 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.storage.sqlite.database import lock_path, refused
 from raytx.orchestrator.storage.sqlite.file_system import check_directory
-from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.snapshots import take_snapshots
@@ -123,8 +118,6 @@ class DataDirectory(Place):
             )
             with closing(tables):
                 tables.load(kind, snapshot)
-                if isinstance(tables, SqliteLogTables) and schemas == SCHEMAS_WITH_DECIDERS:
-                    tables.admit_deciders()
         return manifest
 
     def read_note(self, name: str) -> Any:

@@ -12,13 +12,13 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
 from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import Columns, Rows, Sql, SqlQuery, StoreSnapshot
+from raytx.orchestrator.storage.tables import Columns, Rows, Sql, SqlQuery
 from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import (
@@ -388,49 +388,6 @@ def stored_act(number: int, data: bytes) -> StoredAct:
     envelope = decode_record(data)
     assert isinstance(envelope.record, Act)
     return StoredAct(number, envelope.at_ms, envelope.record)
-
-
-class LogLookups(Protocol):
-    """The reads that answer a shard's lookups. All of them see the same state of the log.
-
-    With `brief`, the stages, wakes and events of flows are left out.
-    """
-
-    @property
-    def last_record(self) -> int: ...
-
-    def bound_to(self, keys: Sequence[str]) -> dict[str, str]: ...
-
-    def undecided_sleepers(self, transactions: Sequence[str]) -> list[str]: ...
-
-    def sizes(self, transactions: Sequence[str], *, brief: bool) -> Counter[str]: ...
-
-    def stored(self, transactions: Sequence[str], *, brief: bool) -> list[StoredTransaction]: ...
-
-    def close(self) -> None: ...
-
-
-class SqlLookups:
-    """Implements `LogLookups` on a database snapshot, and closes the snapshot when done."""
-
-    def __init__(self, snapshot: StoreSnapshot) -> None:
-        self._sql = snapshot
-        self.last_record = snapshot.meta["last_record"]
-
-    def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
-        return bound_to(self._sql, keys)
-
-    def undecided_sleepers(self, transactions: Sequence[str]) -> list[str]:
-        return undecided_sleepers(self._sql, transactions)
-
-    def sizes(self, transactions: Sequence[str], *, brief: bool) -> Counter[str]:
-        return stored_sizes(self._sql, transactions, brief=brief)
-
-    def stored(self, transactions: Sequence[str], *, brief: bool) -> list[StoredTransaction]:
-        return load_stored(self._sql, transactions, brief=brief)
-
-    def close(self) -> None:
-        self._sql.close()
 
 
 class TimeIndex:

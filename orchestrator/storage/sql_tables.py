@@ -36,9 +36,11 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.long_flows import LongFlows
+from raytx.orchestrator.storage.spent_keys import spent_keys
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
     BEFORE_SLEEPERS,
+    CALL_COLUMNS,
     LEDGER_COLUMNS,
     LOCK_COLUMNS,
     OPEN_STATES,
@@ -54,6 +56,7 @@ from raytx.orchestrator.storage.tables import (
     SqlQuery,
     key_range,
 )
+from raytx.orchestrator.wire.log_messages import SpentKey
 from raytx.orchestrator.wire.records import (
     Act,
     Begun,
@@ -171,6 +174,9 @@ class SqlServiceTables(ServiceTables):
     def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
         return load_lock_rows(self.sql, transactions)
 
+    def call_rows(self) -> list[Columns]:
+        return self.sql.rows(f"SELECT {CALL_COLUMNS} FROM {self.sql.prefix}calls")
+
     def newest_transaction(self) -> str:
         return self.sql.value(f"SELECT max(txn) FROM {self.sql.prefix}ledger") or ""
 
@@ -222,6 +228,9 @@ class SqlLogTables(LogTables):
 
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
         return bound_to(self.sql, keys)
+
+    def spent(self, keys: Sequence[str]) -> dict[str, SpentKey]:
+        return spent_keys(self.sql, keys)
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         uncached, cache_updates = self._long_flows.split(transactions)

@@ -38,7 +38,7 @@ from raytx.deploy.record import describe_restart
 from raytx.deploy.reloads.app_folder import switched_link
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import METRICS

@@ -16,6 +16,7 @@ from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
 from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 
 POLL_S: Final = 0.05
+_MAY_CONTINUE: Final = "series may continue: name a more recent transaction of the series"
 
 
 T = TypeVar("T")
@@ -130,11 +131,11 @@ def _reading(place: Place) -> Iterator[LogReader]:
 def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
     with _reading(place) as log:
         stored = log.by_key(key) if key else log.stored(transaction)
+        spent = log.spent(key) if key and stored is None else None
+    if spent is not None:
+        raise DefiniteError(ErrorCode.KEY_SPENT, f"{spent.describe()}. Its {_MAY_CONTINUE}")
     # A key that was cancelled in advance has no saga.
     if stored is None or not stored.begun.saga:
-        raise DefiniteError(
-            ErrorCode.UNKNOWN,
-            f"{key or transaction} is unknown or has expired, so its series may continue: name a "
-            "more recent transaction of the series",
-        )
+        message = f"{key or transaction} is unknown or has expired, so its {_MAY_CONTINUE}"
+        raise DefiniteError(ErrorCode.UNKNOWN, message)
     return stored

@@ -2,7 +2,7 @@
 
 from raytx.doctor import Diagnosis, Health
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from raytx.orchestrator.storage.place import Place
 
 

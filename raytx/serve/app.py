@@ -97,10 +97,16 @@ _DESCRIBE_TRANSACTION: Final = frozenset(
         ErrorCode.UNKNOWN_EVENT,
         ErrorCode.UNKNOWN_SAGA,
         ErrorCode.KEY_CONFLICT,
+        ErrorCode.KEY_SPENT,
         ErrorCode.KEY_ABORTED,
     }
 )
-_ABOUT_THE_KEY: Final = (ErrorCode.INVALID_KEY, ErrorCode.KEY_CONFLICT, ErrorCode.KEY_ABORTED)
+_ABOUT_THE_KEY: Final = (
+    ErrorCode.INVALID_KEY,
+    ErrorCode.KEY_CONFLICT,
+    ErrorCode.KEY_SPENT,
+    ErrorCode.KEY_ABORTED,
+)
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
 
 

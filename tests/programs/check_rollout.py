@@ -24,7 +24,7 @@ from programs.releases import MANUAL
 from programs.shop_books import CENTS, LAMPS, Customers, WatchedProvider, mistakes
 from raytx import __version__
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from raytx.testing.postgres_server import PostgresServer
 from signals import send_signal
 from tests.earlier_releases import ReleaseReplica

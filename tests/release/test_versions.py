@@ -9,7 +9,11 @@ import pytest
 import raytx
 from raytx.doctor.stored_data import examine_data
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import DIRECTORY_FORMATS, POSTGRES_FORMATS, data_version
+from raytx.orchestrator.storage.migrations.formats import (
+    DIRECTORY_FORMATS,
+    POSTGRES_FORMATS,
+    data_version,
+)
 from release import reading
 from release.postgres_dumps import restore
 

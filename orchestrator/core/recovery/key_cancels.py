@@ -45,6 +45,9 @@ class KeyCancels:
         if result.status is AppendStatus.BOUND and result.stored is not None:
             self._answer(result.stored, [subscriber])
             return
+        if result.spent is not None:
+            self._call.reject_spent_key(subscriber.caller, result.spent)
+            return
         if result.status is AppendStatus.FULL:
             self._call.reject_disk_full(subscriber.caller)
             return

@@ -11,6 +11,7 @@ from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
+from raytx.orchestrator.storage.spent_keys import needs_row, spent_in, spent_row
 from raytx.orchestrator.storage.tables import (
     BEFORE_SLEEPERS,
     Columns,
@@ -22,7 +23,7 @@ from raytx.orchestrator.storage.tables import (
     ShardProgress,
 )
 from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.log_messages import Pause, Pauses
+from raytx.orchestrator.wire.log_messages import Pause, Pauses, SpentKey
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     Act,
@@ -47,6 +48,8 @@ class LogContents(Contents):
         self.transactions: dict[str, StoredTransaction] = {}
         # Transaction ids by the digest of their key.
         self.keys: dict[bytes, str] = {}
+        # The rows of `raytx_spent_keys`, by digest.
+        self.spent_keys: dict[bytes, Columns] = {}
         self.sleepers: dict[str, Columns] = {}
         self.acts: dict[int, StoredAct] = {}
         self.paused: dict[Columns, Pause] = {}
@@ -68,6 +71,10 @@ class LogContents(Contents):
 
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
         return {key: one.begun.transaction for key in keys if (one := self.by_key(key))}
+
+    def spent(self, keys: Sequence[str]) -> dict[str, SpentKey]:
+        rows = map(self.spent_keys.get, map(digest_of_key, keys)) if self.spent_keys else ()
+        return spent_in([row for row in rows if row], keys)
 
     def undecided_sleepers(self, transactions: Sequence[str]) -> list[str]:
         return [
@@ -132,9 +139,14 @@ class LogContents(Contents):
     def forget(self, purged: tuple[list[str], list[int]]) -> None:
         transactions, acts = purged
         for txn in transactions:
-            digest = digest_of_key(self.transactions.pop(txn).begun.key)
+            stored = self.transactions.pop(txn)
+            begun = stored.begun
+            digest = digest_of_key(begun.key)
             if self.keys.get(digest) == txn:
                 del self.keys[digest]
+                if stored.decided and needs_row(begun):
+                    code = stored.decided.code
+                    self.spent_keys[digest] = spent_row(begun.key, begun.began_ms, code)
             self._last_sequences.pop(txn)
             self._taken_sequences.pop(txn, None)
         for number in acts:
@@ -247,6 +259,9 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
 
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
         return self.contents.bound_to(keys)
+
+    def spent(self, keys: Sequence[str]) -> dict[str, SpentKey]:
+        return self.contents.spent(keys)
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         return self.contents.stored(transactions)

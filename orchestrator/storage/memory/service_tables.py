@@ -29,6 +29,7 @@ class ServiceContents(Contents):
         self.ledger: dict[str, Mapping[str, Columns]] = {}
         self.state: dict[str, Columns] = {}
         self.locks: dict[Columns, Columns] = {}
+        self.calls: dict[Columns, Columns] = {}
         self.epochs: dict[int, int] = {}
         self._keys: list[str] = []
 
@@ -79,10 +80,17 @@ class ServiceContents(Contents):
         for (key,) in changes.deleted:
             if self.state.pop(key, None):
                 del self._keys[bisect_left(self._keys, key)]
+        self._write_notes(changes)
+
+    def _write_notes(self, changes: ServiceChanges) -> None:
+        """Write the lock rows, the notes of calls, and the epochs."""
         for row in changes.unlocked:
             self.locks.pop(row, None)
         for txn, step, execution, position, data, crc in changes.locked:
             self.locks[txn, step] = (txn, step, execution, position, bytes(data), crc)
+        for key in changes.finished_calls:
+            self.calls.pop(key, None)
+        self.calls.update((row[:2], row) for row in changes.calls)
         self.epochs.update(changes.epochs)
 
     def _put(self, row: Columns) -> None:
@@ -131,6 +139,9 @@ class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
 
     def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
         return self.contents.lock_rows(transactions)
+
+    def call_rows(self) -> list[Columns]:
+        return list(self.contents.calls.values())
 
     def newest_transaction(self) -> str:
         return max(self.contents.ledger, default="")

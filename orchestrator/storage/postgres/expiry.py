@@ -2,7 +2,8 @@
 
 Each step is one write transaction, for which the store's other writes wait. It has three parts:
 
-1. A few expired days are examined, and their expired rows are dropped; see `days.py`.
+1. A few expired days are examined, and their expired rows are dropped; see `days.py`. The log first
+   saves a day's keys, one page in each step.
 2. A few neighbouring partitions that have outlived their days are merged; see `spans.py`.
 3. One page of a span is *swept*: its expired rows are deleted.
 
@@ -48,6 +49,14 @@ class Page(NamedTuple):
 
 class Purgeable(Protocol):
     """The parts of a purge that differ between the log and a service."""
+
+    def prepare(
+        self, connection: PostgresConnection, day: Partition, watermark_ms: int, /
+    ) -> int | None:
+        """Save some of what must be remembered of an expired day; return None if more is left.
+
+        The result is the watermark up to which the day's rows may be dropped.
+        """
 
     def kept_in(
         self, connection: PostgresConnection, day: Partition, watermark_ms: int, /
@@ -111,7 +120,12 @@ class Expiry:
         due = self._due(layout.days, watermark_ms)
         has_dropped = False
         for day in due[:DAYS_PER_STEP]:
-            kept = self._tables.kept_in(connection, day, watermark_ms)
+            prepared_ms = self._tables.prepare(connection, day, watermark_ms)
+            if prepared_ms is None:
+                # The day stays due, and is not merged in the meantime.
+                self._next_ms.pop(day.first, None)
+                return True
+            kept = self._tables.kept_in(connection, day, prepared_ms)
             is_dropped = self._is_worth_dropping(connection, day, kept, watermark_ms)
             if is_dropped:
                 self._tables.drop_others(connection, day, kept)

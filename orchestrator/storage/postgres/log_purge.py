@@ -3,6 +3,7 @@
 # ruff: noqa: S608 - statements are made of constants and the names of tables
 
 from collections.abc import Sequence
+from itertools import starmap
 from typing import Final
 
 from raytx.orchestrator.storage.log_rows import (
@@ -19,7 +20,9 @@ from raytx.orchestrator.storage.postgres.days import Kept, bounds_of, drop_day, 
 from raytx.orchestrator.storage.postgres.expiry import Page
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry, read_meta, write_meta
 from raytx.orchestrator.storage.postgres.spans import Partition
+from raytx.orchestrator.storage.spent_keys import SPENDING, spent_rows
 from raytx.orchestrator.storage.sql_tables import COMMITS, UNSETTLED, UNUSED_TERM
+from raytx.orchestrator.storage.tables import Rows
 from raytx.orchestrator.wire.ids import oldest_id
 
 _SLEEPERS: Final = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
@@ -30,6 +33,18 @@ _OPEN: Final = (
 _CHILDREN: Final = f"SELECT txn FROM {CHILD_LINKS} AND txn >= ? AND txn < ? AND label IN ({_OPEN})"
 _PARENTS: Final = f"SELECT label FROM {CHILD_LINKS} AND label >= ? AND label < ? AND txn >= ?"
 _AMONG: Final = "txn = ANY(?::text[])"
+# How many keys become spent keys in one step, for which orders wait.
+SPENT_PAGE_ROWS = 500
+# The meta value with (day, watermark, last id) for each day whose keys are partly saved. It is
+# stored with the saved keys, so that a step that is rolled back skips none.
+_SPENT_TO: Final = "spent_to"
+# The key may have moved to a later attempt.
+_SPEND: Final = """
+INSERT INTO raytx_spent_keys AS old SELECT digest, day, code
+FROM unnest(?::text[], ?::bytea[], ?::bigint[], ?::text[]) spent (txn, digest, day, code)
+WHERE spent.txn = (SELECT txn FROM keys{} k WHERE k.digest = spent.digest LIMIT 1)
+ON CONFLICT (digest) DO UPDATE SET day = excluded.day, code = excluded.code
+WHERE (old.day, old.code) <> (excluded.day, excluded.code)"""
 
 
 class LogPurge:
@@ -37,6 +52,26 @@ class LogPurge:
 
     def __init__(self, store: StoreEntry) -> None:
         self._store = store
+
+    def prepare(
+        self, connection: PostgresConnection, day: Partition, watermark_ms: int, /
+    ) -> int | None:
+        stored = read_meta(connection, self._store).get(_SPENT_TO, [])
+        begun = {first: progress for first, *progress in stored}
+        until_ms, after = begun.pop(day.first, (watermark_ms, ""))
+        page = connection.rows(
+            f"SELECT {SPENDING}, ended_sequence > 0 AND ended_ms < ? FROM transactions{day.suffix} "
+            "WHERE txn > ? ORDER BY txn LIMIT ?",
+            [until_ms, after, SPENT_PAGE_ROWS],
+        )
+        _spend_keys(connection, day, [row[:-1] for row in page if row[-1]])
+        has_more = len(page) == SPENT_PAGE_ROWS
+        if has_more:
+            begun[day.first] = [until_ms, page[-1][0]]
+        if has_more or after:
+            left = [(first, *progress) for first, progress in begun.items()]
+            write_meta(connection, self._store, _SPENT_TO, left)
+        return None if has_more else until_ms
 
     def kept_in(
         self, connection: PostgresConnection, day: Partition, watermark_ms: int, /
@@ -94,6 +129,8 @@ class LogPurge:
         suffix = span.suffix
         ids = array("text", expired)
         keys, sequences = _keys_and_sequences(connection, span, expired)
+        query = f"SELECT {SPENDING} FROM transactions{suffix} WHERE txn IN"
+        _spend_keys(connection, span, connection.rows_in(query, expired))
         self._forget(connection, _AMONG, [ids], max(sequences))
         connection.rows(
             f"DELETE FROM records{suffix} WHERE sequence = ANY(?::bigint[])",
@@ -124,6 +161,13 @@ class LogPurge:
         write_meta(connection, self._store, "base_sequence", base)
         for table in ("parkings", "resolutions"):
             connection.rows(f"DELETE FROM {table} WHERE {condition}", values)
+
+
+def _spend_keys(connection: PostgresConnection, partition: Partition, ended: Rows) -> None:
+    if spent := spent_rows(connection, ended):
+        digests, days, codes = zip(*spent.values(), strict=True)
+        columns = ("text", list(spent)), ("bytea", digests), ("bigint", days), ("text", codes)
+        connection.rows(_SPEND.format(partition.suffix), list(starmap(array, columns)))
 
 
 def _forget_terms(connection: PostgresConnection, first: str, last: str) -> None:

@@ -115,6 +115,11 @@ class LedgerPurge:
         self._store = store
         self._table = f"{store.prefix}ledger"
 
+    def prepare(
+        self, _connection: PostgresConnection, _day: Partition, watermark_ms: int, /
+    ) -> int:
+        return watermark_ms
+
     def kept_in(
         self, connection: PostgresConnection, day: Partition, _watermark_ms: int, /
     ) -> list[str]:

@@ -6,16 +6,22 @@ from pathlib import Path
 from typing import Any
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, refused
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
-from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, check_readable
-from raytx.orchestrator.storage.sqlite.schema import (
+from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA, check_readable
+from raytx.orchestrator.storage.migrations.sqlite_steps import (
     LOG_MIGRATIONS,
     READABLE_LOG_SCHEMA,
     STORE_MIGRATIONS,
 )
+from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, refused
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
-from raytx.orchestrator.storage.tables import ADDED_TABLES, LOG_KIND, Columns, StoreSnapshot
+from raytx.orchestrator.storage.tables import (
+    ADDED_TABLES,
+    ADDED_TO_SERVICES,
+    LOG_KIND,
+    Columns,
+    StoreSnapshot,
+)
 
 
 class SqliteSnapshot(SqliteSql, StoreSnapshot):
@@ -73,7 +79,7 @@ class SqliteSnapshot(SqliteSql, StoreSnapshot):
     def _read_meta(self) -> None:
         self.meta = dict(self.rows("SELECT name, value FROM meta"))
         tables = {name for (name,) in self.rows("SELECT name FROM sqlite_master")}
-        own = {"locks"} if "ledger" in tables else ADDED_TABLES.keys() - {"locks"}
+        own = ADDED_TO_SERVICES if "ledger" in tables else ADDED_TABLES.keys() - ADDED_TO_SERVICES
         self._note_missing(own - tables)
 
     def _check(self) -> None:

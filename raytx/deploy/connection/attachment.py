@@ -61,7 +61,7 @@ from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import ForwardedCall
 from raytx.orchestrator.runtime.own_deployment import is_actor_of
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import conversion_notice
+from raytx.orchestrator.storage.migrations.formats import conversion_notice
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
 from raytx.orchestrator.storage.system import require_ray_support

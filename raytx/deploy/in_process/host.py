@@ -41,7 +41,7 @@ from raytx.orchestrator.application.app_names import holders_of
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.storage.formats import conversion_notice
+from raytx.orchestrator.storage.migrations.formats import conversion_notice
 from raytx.orchestrator.storage.place import (
     Definitions,
     DeploymentRecord,

@@ -47,7 +47,7 @@ from raytx.orchestrator.errors import DefiniteError, RaytxError, unreachable_err
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import is_outdated
+from raytx.orchestrator.storage.migrations.formats import is_outdated
 from raytx.orchestrator.storage.place import (
     DeploymentRecord,
     DirectoryLock,

@@ -12,7 +12,7 @@ from databases.incidents import purchase
 from polling import WAIT_S
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 

@@ -13,10 +13,10 @@ from conformance.flow_log import FlowLog, step, wait
 from postgres_storage.owners import Log, Service, Stores
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.storage.contents import digest_of
+from raytx.orchestrator.storage.migrations.postgres_steps import SCHEMA_VERSION
 from raytx.orchestrator.storage.postgres import schema
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.lease import read_lease
-from raytx.orchestrator.storage.postgres.schema import SCHEMA_VERSION
 from raytx.orchestrator.storage.sql_tables import load_lock_rows
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery

@@ -11,7 +11,7 @@ from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.migrations import migration_identity
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
 from raytx.orchestrator.transaction_log.undone_work import UndoneWork
 from release import regatta
@@ -35,7 +35,10 @@ def test_the_sample_has_its_version_and_its_undone_work(data: Path) -> None:
     (parent,) = raytx(data, "list", "--key", "parent")["transactions"]
     with closing(place.open_log("")) as log:
         undone = UndoneWork(log).recent(parent["began_ms"])
-    assert [(one.name, one.code, one.count) for one in undone] == [("call", "E_WAIT_TIMEOUT", 1), ("heat", "", 1)]
+    assert [(one.name, one.code, one.count) for one in undone] == [
+        ("call", "E_WAIT_TIMEOUT", 1),
+        ("heat", "", 1),
+    ]
 
 
 def test_the_parked_child_commits_under_repaired_code(data: Path) -> None:

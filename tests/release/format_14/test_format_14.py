@@ -9,7 +9,7 @@ import pytest
 from polling import WAIT_S
 from raytx.deploy.record import poll
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from release import magazine
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack
@@ -33,7 +33,10 @@ def test_the_capture_has_the_key_of_the_stored_authorization(data: Path) -> None
     with running_at_its_date(data, magazine.app) as client:
         client.signal("printed", {"number": 2}, key="issue/2").answer(WAIT_S)
         outcome = client.lookup(key="issue/2").outcome(WAIT_S)
-        assert poll(lambda: magazine.captured.get(2), bool, WAIT_S, 0.02) == outcome.results["charge"]["key"]
+        assert (
+            poll(lambda: magazine.captured.get(2), bool, WAIT_S, 0.02)
+            == outcome.results["charge"]["key"]
+        )
     assert not magazine.captured[2].startswith(outcome.transaction)
     assert was_woken_by_event(data, "issue/2")
     assert raytx(data, "audit")["ok"]

@@ -8,7 +8,7 @@ import pytest
 
 from polling import WAIT_S
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from release import outfitter
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack
@@ -28,7 +28,9 @@ def data(request, tmp_path: Path):
 def test_the_sleeper_undoes_its_attempt_and_commits_the_rest(data: Path) -> None:
     place = place_at(data)
     assert data_version(place) == ("0.3.0", 17 if place.is_shared else 16)
-    assert [(one["key"], one["amount"]) for one in raytx(data, "holds", "rentals", "mon")["holds"]] == [("monday", 7)]
+    assert [
+        (one["key"], one["amount"]) for one in raytx(data, "holds", "rentals", "mon")["holds"]
+    ] == [("monday", 7)]
     assert raytx(data, "holds", "rentals", "tue") == {"holds": [], "total": 0}
     with running_at_its_date(data, outfitter.app) as client:
         client.signal("fewer", {"count": 0}, key="basket", item="2").answer(WAIT_S)

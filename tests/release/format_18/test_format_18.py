@@ -7,7 +7,7 @@ import pytest
 from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from release import invoicing
 from release.postgres_dumps import restore
 from release.reading import changes, raytx, unpack
@@ -29,8 +29,16 @@ def test_the_renewal_commits_with_its_second_invoice_number(sample: tuple[int, P
     with connect(data, app=invoicing.app, in_process=True) as client:
         client.signal("confirmed", {"name": "ada"}, key="renewal").answer(WAIT_S)
         outcome = client.lookup(key="renewal").applied().answer(WAIT_S)
-    assert outcome.results == changes(data, "release.invoicing:app")[-1]["results"] == {"next": 2, "charge": 2}
+    assert (
+        outcome.results
+        == changes(data, "release.invoicing:app")[-1]["results"]
+        == {"next": 2, "charge": 2}
+    )
     shown = raytx(data, "show", outcome.transaction)
-    assert {step["step"]: step["state"] for step in shown["steps"]} == {"next": "COMMITTED", "charge": "ROLLED_BACK", "charge.r1": "COMMITTED"}
+    assert {step["step"]: step["state"] for step in shown["steps"]} == {
+        "next": "COMMITTED",
+        "charge": "ROLLED_BACK",
+        "charge.r1": "COMMITTED",
+    }
     assert "replaces stage 0 onwards; roll back charge" in str(shown)
     assert raytx(data, "audit")["ok"]

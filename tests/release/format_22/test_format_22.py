@@ -7,7 +7,7 @@ import pytest
 from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from release import swapping
 from release.postgres_dumps import restore
 from release.reading import changes, raytx, unpack
@@ -28,11 +28,19 @@ def test_the_victim_commits_only_its_second_run(sample: tuple[int, Path]) -> Non
     assert data_version(place_at(data)).data_format == number
     assert raytx(data, "audit")["ok"]
     with connect(data, app=swapping.app, in_process=True) as client:
-        client.signal(swapping.confirmed, swapping.Swap(first="b", second="a"), key="ba").answer(WAIT_S)
+        client.signal(swapping.confirmed, swapping.Swap(first="b", second="a"), key="ba").answer(
+            WAIT_S
+        )
         outcome = client.lookup(key="ba").applied().answer(WAIT_S)
-    assert outcome.results == changes(data, "release.swapping:app")[-1]["results"] == {"leave": 2, "carry": 2, "enter": 2}
+    assert (
+        outcome.results
+        == changes(data, "release.swapping:app")[-1]["results"]
+        == {"leave": 2, "carry": 2, "enter": 2}
+    )
     shown = raytx(data, "show", outcome.transaction)
-    states = dict.fromkeys(("leave", "carry"), "ROLLED_BACK") | dict.fromkeys(("leave.r1", "carry.r1", "enter"), "COMMITTED")
+    states = dict.fromkeys(("leave", "carry"), "ROLLED_BACK") | dict.fromkeys(
+        ("leave.r1", "carry.r1", "enter"), "COMMITTED"
+    )
     assert {step["step"]: step["state"] for step in shown["steps"]} == states
     assert "after a deadlock, the flow runs again from stage 1" in str(shown)
     assert raytx(data, "audit")["ok"]

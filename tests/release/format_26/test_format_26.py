@@ -8,7 +8,7 @@ import pytest
 from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.migrations.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release import bakery
 from release.postgres_dumps import load, restore
@@ -28,7 +28,9 @@ def sample(request, postgres, tmp_path: Path, monkeypatch):
     postgres.sql("DROP SCHEMA IF EXISTS bakery, bakery_tables CASCADE")
 
 
-def test_a_decision_is_copied_from_its_receipt_and_a_sleeper_commits(sample: tuple[int, Path], postgres) -> None:
+def test_a_decision_is_copied_from_its_receipt_and_a_sleeper_commits(
+    sample: tuple[int, Path], postgres
+) -> None:
     number, data = sample
     assert data_version(place_at(data)).data_format == number
     with closing(LogReader(place_at(data).read_log())) as log:
@@ -38,5 +40,9 @@ def test_a_decision_is_copied_from_its_receipt_and_a_sleeper_commits(sample: tup
         for sale, name in enumerate(("bread", "bun", "cake"), 1):
             assert client.lookup(key=name).applied().answer(WAIT_S).value == sale
             assert client.query("stamps", "of", name).answer() == 1
-    assert postgres.sql("SELECT array_agg(name ORDER BY id) FROM bakery_tables.pastries") == ["bread", "bun", "cake"]
+    assert postgres.sql("SELECT array_agg(name ORDER BY id) FROM bakery_tables.pastries") == [
+        "bread",
+        "bun",
+        "cake",
+    ]
     assert raytx(data, "audit", "--app", "release.bakery:app")["ok"]

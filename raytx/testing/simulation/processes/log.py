@@ -12,7 +12,7 @@ from zlib import crc32
 
 import msgspec
 
-from raytx.orchestrator.storage.log_rows import LogLookups
+from raytx.orchestrator.storage.log_lookups import LogLookups
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import Owner, StoreFullError

@@ -12,11 +12,18 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.tables import Turn
+from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA, migrate
+from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.orchestrator.storage.sql_tables import COMMITS
 from raytx.orchestrator.storage.sqlite import schema
 from raytx.orchestrator.storage.sqlite.database import scratch_database
-from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, migrate
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables, SqliteSql
+from raytx.orchestrator.storage.sqlite.tables import (
+    SPEND_KEY,
+    SqliteLogTables,
+    SqliteServiceTables,
+    SqliteSql,
+    keys_to_spend,
+)
 from raytx.orchestrator.storage.tables import PURGED, Columns, StoreSnapshot
 
 _META = "CREATE TABLE meta (name TEXT PRIMARY KEY, value);"
@@ -65,7 +72,7 @@ class JournalSql(SqliteSql, StoreSnapshot):
         self.connection = scratch_database()
         first = schema.LOG_SCHEMA if self._is_log else schema.SCHEMA_SQL
         self.connection.executescript(f"PRAGMA journal_mode = OFF; BEGIN; {_META} {first}")
-        later = schema.LOG_MIGRATIONS if self._is_log else schema.STORE_MIGRATIONS
+        later = LOG_MIGRATIONS if self._is_log else STORE_MIGRATIONS
         migrate(self.connection, FIRST_SCHEMA, later)
 
     def _write(self, changes: Any) -> None:
@@ -84,6 +91,7 @@ class JournalSql(SqliteSql, StoreSnapshot):
         ):
             self.rows("INSERT OR REPLACE INTO meta VALUES (?, ?)", [EXPIRED_COMMIT, *max(expired)])
         begun = self.rows_in("SELECT begun_sequence FROM transactions WHERE txn IN", transactions)
+        self.connection.executemany(SPEND_KEY, keys_to_spend(self, transactions))
         self.rows_in("DELETE FROM keys WHERE begun_sequence IN", [row[0] for row in begun])
         for table in _BY_TRANSACTION:
             self.rows_in(f"DELETE FROM {table} WHERE txn IN", transactions)

@@ -15,14 +15,8 @@ from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.admin.audit.auditor import audit_snapshots
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, StepState
-from raytx.orchestrator.storage.log_rows import (
-    LogLookups,
-    SqlLookups,
-    bound_to,
-    decode_record,
-    digest_of_key,
-    load_stored,
-)
+from raytx.orchestrator.storage.log_lookups import LogLookups, SqlLookups
+from raytx.orchestrator.storage.log_rows import bound_to, decode_record, digest_of_key, load_stored
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
 from raytx.orchestrator.storage.memory.service_tables import (

@@ -100,19 +100,21 @@ def test_an_outage_is_logged_but_a_restart_is_not(
     monkeypatch.setattr(GatewayTransport, "_running", counted)
     monkeypatch.setattr(gateway_client, "ABSENT_S", 0.0)
     deployment = SmallDeployment(tmp_path / "data")
+    # The log also has the lines of this process's other clients.
+    outage = f"no deployment runs on {tmp_path / 'data'}"
     with connect(tmp_path / "data") as client:
         deployment.begin_restart()
         handle = client.submit("open_books", BOOKS, key="wait")
         assert all(attempts.acquire(timeout=WAIT_S) for _ in range(5))
         deployment.end_restart()
         assert handle.outcome(WAIT_S).committed
-        assert "no deployment runs" not in caplog.text
+        assert outage not in caplog.text
         deployment.stop()
         client.submit("open_books", BOOKS, key="never")
         while attempts.acquire(blocking=False):
             pass
         assert all(attempts.acquire(timeout=WAIT_S) for _ in range(5))
-        assert "no deployment runs" in caplog.text
+        assert outage in caplog.text
         with pytest.raises(IndefiniteError, match="may not have been accepted"):
             client.close(timeout_s=0)
 

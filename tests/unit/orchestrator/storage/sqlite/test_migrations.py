@@ -13,20 +13,18 @@ import pytest
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
-from raytx.orchestrator.storage.sqlite.migrations import (
+from raytx.orchestrator.storage.migrations.sqlite import (
     Migration,
     check_readable,
-    no_table_changes,
     schema_after,
     statements,
 )
+from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import (
-    LOG_MIGRATIONS,
     LOG_SCHEMA,
     SCHEMA_SQL,
-    STORE_MIGRATIONS,
     create_log,
     create_store,
 )
@@ -61,8 +59,6 @@ SECOND: tuple[Migration, ...] = (
 THIRD: tuple[Migration, ...] = (*SECOND, in_cents)
 NEXT_LOG = (
     *LOG_MIGRATIONS,
-    # This is the schema of format 26.
-    no_table_changes,
     statements("CREATE TABLE notes (txn TEXT PRIMARY KEY, text TEXT NOT NULL)"),
 )
 NEXT_STORE = (

@@ -16,8 +16,6 @@ Migration = Callable[["sqlite3.Connection"], None]
 """Brings a database from one schema to the next, in an open transaction that it must not end."""
 
 FIRST_SCHEMA = 1
-# The schema of a log in format 26. It has the tables of schema 14, and no migration leads to it.
-SCHEMA_WITH_DECIDERS = 15
 
 
 class MigrationError(Exception):
@@ -50,9 +48,12 @@ def up_to(schema: int | None, migrations: tuple[Migration, ...]) -> tuple[Migrat
     return migrations if schema is None else migrations[: schema - FIRST_SCHEMA]
 
 
-def lacks_tables(found: int, migrations: tuple[Migration, ...]) -> bool:
-    """Whether a schema lacks a table or an index, without which no owner can open the database."""
-    return any(one is not no_table_changes for one in migrations[found - FIRST_SCHEMA :])
+def can_open_as_is(found: int, migrations: tuple[Migration, ...]) -> bool:
+    """Whether a command that only fences a database can do without its missing migrations.
+
+    Such a command uses none of the tables that the newest migration adds.
+    """
+    return all(one is no_table_changes for one in migrations[found - FIRST_SCHEMA : -1])
 
 
 def migrate(connection: sqlite3.Connection, found: int, migrations: tuple[Migration, ...]) -> int:
@@ -76,8 +77,6 @@ def migrate(connection: sqlite3.Connection, found: int, migrations: tuple[Migrat
 def refuse_newer(path: Path, schema: int, migrations: tuple[Migration, ...]) -> None:
     """Raise E_STORE_REFUSED for a database that a newer program has written or migrated."""
     known = schema_after(migrations)
-    if known + 1 == SCHEMA_WITH_DECIDERS:
-        known = SCHEMA_WITH_DECIDERS
     if schema > known:
         raise incompatible(
             path,

@@ -4,8 +4,8 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
 from raytx.orchestrator.storage.tables import LAST_VERSION, StoreError, StoreSnapshot
 from raytx.orchestrator.version import VERSION
 
@@ -23,9 +23,7 @@ class StoreSchemas(NamedTuple):
 
 
 # A start converts older data to these formats.
-NEWEST_SCHEMAS: Final = StoreSchemas(24, log=14, service=11, postgres=12)
-# Only an app with `commits_last` converts its data to these.
-SCHEMAS_WITH_DECIDERS: Final = StoreSchemas(26, log=15, service=11, postgres=13)
+NEWEST_SCHEMAS: Final = StoreSchemas(28, log=16, service=12, postgres=14)
 _SCHEMAS: Final = (
     StoreSchemas(2, log=3, service=2, postgres=1),
     StoreSchemas(4, log=4, service=3, postgres=2),
@@ -38,8 +36,9 @@ _SCHEMAS: Final = (
     StoreSchemas(18, log=11, service=9, postgres=9),
     StoreSchemas(20, log=12, service=10, postgres=10),
     StoreSchemas(22, log=13, service=11, postgres=11),
+    StoreSchemas(24, log=14, service=11, postgres=12),
+    StoreSchemas(26, log=15, service=11, postgres=13),
     NEWEST_SCHEMAS,
-    SCHEMAS_WITH_DECIDERS,
 )
 # The formats, by the schema of the log.
 DIRECTORY_FORMATS: Final = {1: 1, 2: 1} | {one.log: one.directory_format for one in _SCHEMAS}

@@ -11,11 +11,12 @@ from typing import Final
 
 from psycopg import Rollback
 
+from raytx.orchestrator.storage.migrations.postgres_steps import SCHEMA_VERSION
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.days import create_partitions
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.schema import (
-    SCHEMA_VERSION,
+    CLAIM,
     StoreEntry,
     partitioned_tables,
     read_catalog,
@@ -29,17 +30,23 @@ from raytx.orchestrator.wire.runs import is_fence, of_start
 _FENCE_OWNERS: Final = """
 INSERT INTO turns SELECT DISTINCT ON (store) store, number + 1, -1, decisions, at
 FROM turns ORDER BY store, number DESC"""
+# Only a function's owner may replace it. An older `claim` is correct, but deletes more slowly.
+_OWNS_CLAIM: Final = """
+SELECT pg_has_role(proowner, 'USAGE') FROM pg_proc
+WHERE oid = to_regprocedure('claim(bigint, bigint, bigint, bigint, bigint)')"""
 
 
 def migrate(connection: PostgresConnection, url: DatabaseUrl, run: str) -> None:
-    """Migrate for an owner in `run`, unless that run has been replaced or needs no migration."""
+    """Migrate for an owner in `run`, unless that run has been replaced or only fences."""
     stores = _outdated(connection, url)
-    if not stores or (is_fence(run) and not lacks_tables(connection, url)):
+    if not stores or is_fence(run):
         return
     with _between_writes(connection):
         if stores := _outdated(connection, url):
             for store in stores:
                 _migrate_store(connection, store)
+            if connection.value(_OWNS_CLAIM):
+                connection.script(CLAIM)
             # Fence the owners that run an earlier release, because they would create and drop daily
             # partitions without those of the new tables.
             connection.script(_FENCE_OWNERS)
