@@ -232,4 +232,6 @@ def _payment(request: RecordRequest, phase: str) -> dict[str, Any]:
 
 
 def _is_old(call: Call) -> bool:
-    return time.time_ns() // 1_000_000 - began_ms_of(call.reference) > KEYS_KEPT_MS
+    # The reference of a tick begins with the tick's time, at which a lost run may have called.
+    began_ms = min(began_ms_of(call.transaction), began_ms_of(call.reference))
+    return time.time_ns() // 1_000_000 - began_ms > KEYS_KEPT_MS

@@ -18,10 +18,11 @@ from raytx.orchestrator.storage.restores import (
     DEPLOYMENT_ID,
     INHERITED_LOSS_MS,
     LATE_CANCELS_MS,
-    NOTED_CALLS_MS,
+    LOCATION,
     OTHER_KEYS_MS,
     RECEIPT_MARK,
     RESTORES,
+    UPGRADED_MS,
     decode_restores,
 )
 from raytx.orchestrator.storage.tables import (
@@ -101,7 +102,8 @@ _META: Final = (
     RECEIPT_MARK,
     OTHER_KEYS_MS,
     LATE_CANCELS_MS,
-    NOTED_CALLS_MS,
+    UPGRADED_MS,
+    LOCATION,
     BRANCHES,
     EXPIRED_COMMIT,
     LAST_VERSION,

@@ -21,8 +21,10 @@ CLOSED_LOSSES: Final = "closed_losses"
 # the log has recorded the cancels of aborted transactions.
 LATE_CANCELS_MS: Final = "late_cancels_ms"
 # The meta value with the time at which older data got format 28 or 29, and otherwise 0. Since then,
-# services have noted their calls to providers.
-NOTED_CALLS_MS: Final = "noted_calls_ms"
+# services have noted their calls to providers, and callers' transactions have had identities.
+UPGRADED_MS: Final = "upgraded_ms"
+# The meta value with the `location_name` at which the log last ran; see `outside_marks`.
+LOCATION: Final = "location"
 # The meta value with the time of the latest loss, if it was over a week old when the data got
 # format 18 or 19, and otherwise 0. See `LastLoss.is_inherited`.
 INHERITED_LOSS_MS: Final = "inherited_loss_ms"

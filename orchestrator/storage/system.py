@@ -236,3 +236,8 @@ def _exists(pid: int) -> bool:
         # The processes that raytx looks for all belong to this user.
         return False
     return True
+
+
+def state_folder() -> Path:
+    """Return raytx's folder for this user; raises RuntimeError without a home directory."""
+    return Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser() / "raytx"

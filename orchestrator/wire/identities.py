@@ -1,11 +1,13 @@
 """The identities from which providers' idempotency keys and the names of SQL votes are made.
 
-A caller's transaction is identified by its id. A child or a tick gets a new id if a restore or
-failover makes it begin again, so its identity is derived from its origin instead. An identity looks
-like an id, and begins with a time before which the work cannot have run.
+A transaction gets a new id if a restore or failover makes it begin again, so its identity is
+derived from its origin instead. An identity looks like an id. That of a tick begins with the tick's
+time, and other work keeps the first digits of the identity from which it descends. A caller's
+transaction from before data format 28 is identified by its id.
 
 These functions must never change, or repeated work would get other keys after an upgrade.
 
+The origin of a caller's transaction is the deployment, the key and the input.
 A tick's origin is the deployment, the schedule's name and the tick's time. A child's origin is its
 parent's identity, and the flow and key that were passed to `tx.start`.
 """
@@ -17,6 +19,19 @@ import msgspec
 from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of, oldest_id
 from raytx.orchestrator.wire.messages import SubflowCall
 from raytx.orchestrator.wire.sends import StartStep
+
+# No time begins with this digit.
+_TIMELESS = "f"
+
+
+def caller_identity(deployment: str, key: str, fingerprint: bytes) -> str:
+    """Identify a submitted transaction. No other can have its key, not even once it has expired."""
+    return (_TIMELESS + _digest("caller", deployment, key, fingerprint.hex()))[:ID_LENGTH]
+
+
+def is_timeless(identity: str) -> bool:
+    """Whether an identity is, or descends from, a `caller_identity`."""
+    return identity.startswith(_TIMELESS)
 
 
 def tick_identity(deployment: str, schedule: str, at_ms: int) -> str:

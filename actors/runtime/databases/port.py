@@ -156,6 +156,9 @@ class ServerConnection(Protocol):
     def receipts(self) -> Iterator[Receipt]:
         """Take a snapshot at once, and return its receipts in id order, without their steps."""
 
+    def latest_receipts(self, after: int) -> list[Receipt]:
+        """Return the newest receipts above a number, at most `FETCHED_AT_ONCE`, without steps."""
+
     def children(self, first: str) -> list[list[str]]:
         """Return the identity and id of each receipt of a subflow's child, from this id on."""
 

@@ -188,8 +188,8 @@ def _may_roll_back(records: FlowRecords, step: str) -> bool:
 
 def _identified(command: Command, begun: Begun) -> Command:
     """Add the identity, which a commit or rollback at a provider needs for its keys."""
-    cause = begun.origin or begun.called_by
-    return replace(command, identity=cause.identity) if cause else command
+    is_derived = begun.identity != begun.transaction
+    return replace(command, identity=begun.identity) if is_derived else command
 
 
 def _release(inquiry: Inquiry, epoch: int, held: Part = NO_PART) -> Command:

@@ -1,8 +1,9 @@
 """What follows when a failover or restore may have lost a caller's submit or event.
 
-**A lost submit** leaves no trace in the log, so its repeat would run under a new id, and providers
-would get new idempotency keys. A client therefore says when it first sent a key that it repeats.
-If a lost run may have begun then, the order is in doubt like any other (see `loss_rules`). A first
+**A lost submit** leaves no trace in the log. Its repeat has the same idempotency keys, so providers
+recognise its calls. But they may have forgotten those keys, or replay the answer to a payment that
+the lost run has refunded. A client therefore says when it first sent a key that it repeats. If a
+lost run may have begun then, the order is in doubt like any other (see `loss_rules`). A first
 submit carries no such time, so no wrong clock can put it in doubt.
 
 **A lost event** must not let its wait time out, or a paid order would be cancelled. The overdue
@@ -11,6 +12,7 @@ flow is *held*: it sleeps on until the event is sent again, or an operator answe
 
 from typing import Final, NamedTuple
 
+from raytx.orchestrator.wire.identities import is_timeless
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS
 from raytx.orchestrator.wire.records import Begun, StoredTransaction
@@ -61,13 +63,20 @@ def lost_run_ms(repeat: RepeatFacts) -> int:
 
 
 def has_other_keys(stored: StoredTransaction) -> bool:
-    """Whether a lost run had other idempotency keys, because a caller has repeated its submit.
+    """Whether a caller has repeated a submit whose lost run took its keys from its id.
 
     That is so for the repeat and for all its descendants, until an operator has found that nothing
     was served.
     """
     begun = stored.begun
-    return stored.served != () and (begun.is_resubmitted or _descends_from_repeat(begun))
+    if stored.served == () or is_timeless(begun.identity):
+        return False
+    return begun.is_resubmitted or _descends_from_repeat(begun)
+
+
+def needs_finding(stored: StoredTransaction) -> bool:
+    """Whether an operator's retry must say what was served. A repeat may have another input."""
+    return has_other_keys(stored) or (stored.begun.is_resubmitted and stored.served is None)
 
 
 def may_lack_event(stored: StoredTransaction, loss_ms: int) -> bool:
@@ -89,6 +98,6 @@ def awaits_lost_event(stored: StoredTransaction, now_ms: int) -> bool:
 
 
 def _descends_from_repeat(begun: Begun) -> bool:
-    """A derived identity has the time of the first ancestor, which is here after the lost run."""
+    """Such an identity has the time of the first ancestor, which is here after the lost run."""
     is_derived = begun.identity != begun.transaction
     return is_derived and 0 < begun.due_ms < began_ms_of(begun.identity)

@@ -9,19 +9,22 @@ from raytx.orchestrator.core.policy import lost_requests
 from raytx.orchestrator.core.policy.lost_requests import RepeatFacts
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
 from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.wire.identities import caller_identity
 from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.messages import SubmitRequest
 from raytx.orchestrator.wire.records import Begun
 
 
 class Repeats:
-    """The shell sets `last_commit_ms` and `loss_epoch` from the `TakeReply`."""
+    """The shell sets the public attributes from the `TakeReply`."""
 
     def __init__(
         self, call: CoreCall, receipts: ReceiptChecks, watermark_ms: Callable[[], int]
     ) -> None:
         self.last_commit_ms = 0
         self.loss_epoch = 0
+        self.deployment = ""
+        self.upgraded_ms = 0
         self._call = call
         self._receipts = receipts
         self._watermark_ms = watermark_ms
@@ -46,6 +49,13 @@ class Repeats:
             watermark_ms=self._watermark_ms(),
         )
         return lost_requests.lost_run_ms(facts)
+
+    def identity_of(self, request: SubmitRequest, fingerprint: bytes, due_ms: int) -> str:
+        """Return the `Begun.caller_identity` of a new transaction, given its `due_ms`."""
+        # A lost run of an earlier release had the keys of its id, which no repeat can share.
+        if request.origin or request.called_by or 0 < due_ms < self.upgraded_ms:
+            return ""
+        return caller_identity(self.deployment, request.key, fingerprint)
 
     def is_harmless(self, begun: Begun, saga: Saga | None) -> bool:
         """Whether a repeat may run unchecked, and only passes its doubt on to its children.

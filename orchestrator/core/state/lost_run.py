@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.loss_rules import Evidence, served_step
-from raytx.orchestrator.core.policy.lost_requests import has_other_keys
+from raytx.orchestrator.core.policy.lost_requests import needs_finding
 from raytx.orchestrator.core.state.states import RunState
 from raytx.orchestrator.wire.records import StoredTransaction
 
@@ -28,8 +28,8 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     replaying: frozenset[str] = frozenset()
     # Whether the operator's latest action said that no provider has served the order.
     may_call_again: bool = False
-    # See `lost_requests.has_other_keys`.
-    has_other_keys: bool = False
+    # See `lost_requests.needs_finding`.
+    needs_finding: bool = False
     # Whether the proposed abort has yet to be checked, because it waits for a stage.
     is_abort_postponed: bool = False
 
@@ -37,14 +37,14 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
         self.note_served(stored.served or ())
         self.is_in_doubt = is_in_doubt
         self.loss_ms = stored.loss_ms
-        self.has_other_keys = has_other_keys(stored)
+        self.needs_finding = needs_finding(stored)
 
     def note_served(self, finding: tuple[str, ...]) -> None:
         """Take an operator's word on what providers served in the lost run."""
         self.is_in_doubt = bool(finding)
         self.finding = finding
         self.served = tuple(map(served_step, finding))
-        self.has_other_keys = False
+        self.needs_finding = False
 
     def allow_abort(self) -> None:
         self.note_served(())

@@ -9,8 +9,8 @@ from typing import Final
 from raytx.orchestrator.storage.restores import (
     INHERITED_LOSS_MS,
     LATE_CANCELS_MS,
-    NOTED_CALLS_MS,
     OTHER_KEYS_MS,
+    UPGRADED_MS,
 )
 from raytx.orchestrator.storage.tables import LogTables
 
@@ -25,6 +25,6 @@ def missing_times(tables: LogTables, loss_ms: int, now_ms: int) -> Iterator[tupl
         OTHER_KEYS_MS: loss_ms,
         INHERITED_LOSS_MS: loss_ms if now_ms - loss_ms > RESENT_EVENTS_MS else 0,
         LATE_CANCELS_MS: upgrade_ms,
-        NOTED_CALLS_MS: upgrade_ms,
+        UPGRADED_MS: upgrade_ms,
     }
     return ((name, at_ms) for name, at_ms in times.items() if tables.meta(name) is None)

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.system import sync_file
+from raytx.orchestrator.storage.system import state_folder, sync_file
 
 DEFAULT_SCHEMA: Final = "raytx"
 # This file holds the URL of the deployment that a directory belongs to.
@@ -58,13 +58,13 @@ class DatabaseUrl(NamedTuple):
     def directory(self) -> Path:
         """Return the deployment's directory on this machine, creating it if necessary."""
         try:
-            base = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser()
+            base = state_folder()
         except RuntimeError:
             raise _invalid_url(
                 "this user has no home directory for the event logs: set XDG_STATE_HOME to a "
                 "writable directory"
             ) from None
-        path = base / "raytx" / f"{self.schema}-{self._digest()}"
+        path = base / f"{self.schema}-{self._digest()}"
         try:
             if not (path / URL_FILE).exists():
                 path.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -24,6 +24,7 @@ from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
 from raytx.deploy.connection.app_choice import path_to_record, refuse_unclear_decimals
 from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.databases.own_databases import refuse_connected_original
+from raytx.deploy.databases.unexplained_receipts import notice_restore
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.actor_group import ActorGroup
 from raytx.deploy.in_process.loaded_code import imported_files, loaded_definitions
@@ -194,6 +195,7 @@ class Host:
         is_takeover = may_still_be_connected(place, clean_up(place))
         manifest = place.create_stores(app.by_service)
         refuse_connected_original(place, app, is_takeover=is_takeover)
+        notice_restore(place, app)
         settings = settings or make_settings(**inherited_settings(last))
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.databases.own_databases import refuse_connected_original
+from raytx.deploy.databases.unexplained_receipts import notice_restore
 from raytx.deploy.launch import Supervision, check_opening, new_record
 from raytx.deploy.processes.leftovers import (
     clean_up,
@@ -247,6 +248,7 @@ def start_deployment(
         last, until_removed = _clean_up_last_run(place, undo)
         manifest = place.create_stores(app.by_service, progress)
         refuse_connected_original(place, app, is_takeover=may_still_be_connected(place, last))
+        notice_restore(place, app)
         settings = settings or make_settings(**place.settings())
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
         if is_outdated(place):
