@@ -17,6 +17,7 @@ import os
 import re
 import time
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from http import HTTPStatus
 from http.client import responses
@@ -25,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, RootModel, ValidationError
 
-from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of, sets_call_ms_max
+from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.service import Service
@@ -79,6 +80,8 @@ class HttpService(Service):
             keys by a space while you rotate them.
         call_ms_max: how long a request may take; 60,000 by default. The remote service must make
             sure that a request has no effect after this time.
+        keys_kept_ms: how long the service remembers an idempotency key, in ms or as a `timedelta`;
+            30 minutes by default.
         transport: a transport for the HTTP library httpx2, such as a fake for tests or one with a
             client certificate.
         rate_limit: how many requests the service accepts, as in `RateLimit(calls_per_s=20)`.
@@ -97,6 +100,7 @@ class HttpService(Service):
         after_commit: Iterable[str] | Mapping[str, tuple[Any, Any]] = (),
         secret: str | None = None,
         call_ms_max: int | None = None,
+        keys_kept_ms: float | timedelta | None = None,
         transport: httpx2.AsyncBaseTransport | None = None,
         rate_limit: RateLimit | None = None,
     ) -> None:
@@ -105,6 +109,8 @@ class HttpService(Service):
             raise _argument_error(name, "rate_limit", "must be like RateLimit(calls_per_s=20)")
         if call_ms_max is not None:
             self.call_ms_max = call_ms_max
+        if keys_kept_ms is not None:
+            self.keys_kept_ms = keys_kept_ms
         super().__init__()
         if find_spec("httpx2") is None:
             raise config_error(f"service {name!r} needs httpx2: {install_extra('http')}")
@@ -298,7 +304,6 @@ def _declared(
         rollback=partial(participant.roll_back, f"{name}.rollback") if prepares else None,
         is_async=True,
         call_ms_max=call_ms_max_of(service),
-        has_own_call_ms_max=sets_call_ms_max(service),
     )
 
 

@@ -98,6 +98,7 @@ class CardPayment(Service):
     name = "cards"
     # If the result of a payment is unknown, an aborted order stays open for this long.
     call_ms_max = 20_000
+    keys_kept_ms = 24 * 3_600_000
 
     def __init__(self, provider: PaymentIntents) -> None:
         self.provider = provider

@@ -47,6 +47,7 @@ class CoreCall:
         wall_ms: for ids and records; it follows adjustments of the wall clock.
         limit: runs the app's code, and interrupts it if it takes too long.
         fails_fast: the setting `fail_fast`.
+        notes_since_ms: see `Command.notes_since_ms`; set by the shell.
         new_context: makes the context for one call of a request builder.
         enforcement: set by `TwoPhaseCommit`, which builds it from the other parts.
         answer_cancel: sends the answer to a `Canceller`, perhaps later.
@@ -59,6 +60,7 @@ class CoreCall:
         "fails_fast",
         "limit",
         "new_context",
+        "notes_since_ms",
         "now_ms",
         "wall_ms",
     )
@@ -68,6 +70,7 @@ class CoreCall:
     def __init__(self, limit: TimeLimit = NO_LIMIT, *, fails_fast: bool = False) -> None:
         self.limit = limit
         self.fails_fast = fails_fast
+        self.notes_since_ms = 0
         self.begin(0, 0)
 
     def begin(self, now_ms: int, wall_ms: int) -> Effects:

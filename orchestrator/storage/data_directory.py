@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.storage.migrations.formats import StoreSchemas, schemas_of, stored_schemas
-from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA
 from raytx.orchestrator.storage.owner_lock import is_locked
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
@@ -20,6 +19,7 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.storage.sqlite.database import lock_path, refused
 from raytx.orchestrator.storage.sqlite.file_system import check_directory
+from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.snapshots import take_snapshots

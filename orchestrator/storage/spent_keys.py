@@ -6,6 +6,7 @@ that is still bound to a transaction may already have a row, so look for that bi
 
 import re
 from collections.abc import Iterable, Sequence
+from datetime import date, timedelta
 from typing import Final
 
 from raytx.orchestrator.storage.log_rows import digest_of_key, load_begun
@@ -14,6 +15,7 @@ from raytx.orchestrator.wire.log_messages import SpentKey
 from raytx.orchestrator.wire.messages import Tick
 from raytx.orchestrator.wire.records import Begun
 
+_FIRST_DAY: Final = date(1970, 1, 1)
 _DAY_MS: Final = 86_400_000
 # The columns of `transactions` that `spent_rows` needs.
 SPENDING: Final = "txn, key, began_ms, code"
@@ -31,7 +33,10 @@ def spent_in(rows: Rows, keys: Iterable[str]) -> dict[str, SpentKey]:
     if not rows:
         return {}
     by_digest = {digest_of_key(key): key for key in keys}
-    found = (SpentKey(by_digest[digest], day, code) for digest, day, code in rows)
+    found = (
+        SpentKey(by_digest[digest], str(_FIRST_DAY + timedelta(day)), code)
+        for digest, day, code in rows
+    )
     return {spent.key: spent for spent in found}
 
 

@@ -59,6 +59,9 @@ _FOR_STEPS: Final = (
     # not wait for a thread behind the requests that its transaction blocks.
     "anyio.to_thread:run_sync",
 )
+# These stay installed from a service's first call to a provider, to tell whether a call that could
+# not connect has sent an earlier request. They only pass on all other writes.
+_FOR_CALLS: Final = ("socket:socket.send", "socket:socket.sendall", "ssl:SSLSocket.send")
 # These are only installed in the processes of a deployment on Ray.
 _FOR_DEPLOYMENTS: Final = (
     # From the start of an actor on Ray, to keep a copy of what the app prints.
@@ -93,7 +96,7 @@ _FOR_TESTS: Final = (
     # In a forked child of the contract check, which lacks the threads of the app's executors.
     "concurrent.futures:ThreadPoolExecutor.submit",
 )
-TARGETS: Final = frozenset((*_FOR_STEPS, *_FOR_DEPLOYMENTS, *_FOR_TESTS))
+TARGETS: Final = frozenset((*_FOR_STEPS, *_FOR_CALLS, *_FOR_DEPLOYMENTS, *_FOR_TESTS))
 
 
 def install(target: str, replacement: object) -> None:

@@ -13,7 +13,7 @@ from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.migrations.formats import NEWEST_SCHEMAS, data_version, is_outdated
 from raytx.orchestrator.storage.migrations.postgres_steps import SCHEMA_VERSION
-from raytx.orchestrator.storage.migrations.sqlite import schema_after
+from raytx.orchestrator.storage.sqlite.migrations import schema_after
 from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.orchestrator.wire.runs import of_fence
 from release import reading

@@ -55,6 +55,18 @@ _REQUEST_ERROR_NAMES: Final = frozenset(
         "urllib3.LocationValueError",
     }
 )
+# The errors of clients that have not got as far as a connection.
+_UNCONNECTED_NAMES: Final = frozenset(
+    {
+        "aiohttp.ClientConnectorError",
+        "aiohttp.ConnectionTimeoutError",
+        "httpx.ConnectError",
+        "httpx.ConnectTimeout",
+        "httpx2.ConnectError",
+        "httpx2.ConnectTimeout",
+        "urllib3.ConnectTimeoutError",
+    }
+)
 _UNREACHABLE_ERRNOS: Final = (
     errno.EHOSTDOWN,
     errno.EHOSTUNREACH,
@@ -131,6 +143,12 @@ def is_unreachable(error: BaseException) -> bool:
     return any(_is_unreachable(one) for member in members_of(error) for one in _with_cause(member))
 
 
+def has_failed_to_connect(error: BaseException) -> bool:
+    """Whether an outage comes from a connection that could not be opened."""
+    members = members_of(error)
+    return is_unreachable(error) and all(any(map(_is_unconnected, _chain(one))) for one in members)
+
+
 def is_bad_request(error: BaseException) -> bool:
     """Whether an error or its cause shows that a healthy provider has objected to one request."""
     return not is_unreachable(error) and all(
@@ -186,6 +204,21 @@ def _with_cause(error: BaseException) -> list[BaseException]:
     is_upload = "boto3.S3UploadFailedError" in _class_names(error)
     cause = error.__context__ if is_upload else error.__cause__
     return [error] if cause is None else [error, cause]
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and all that it wraps. SDKs wrap several times, and seldom name the cause."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def _is_unconnected(error: BaseException) -> bool:
+    is_builtin = isinstance(error, ConnectionRefusedError | socket.gaierror)
+    has_no_route = attribute_of(error, "errno") in (errno.EHOSTUNREACH, errno.ENETUNREACH)
+    return is_builtin or has_no_route or bool(_class_names(error) & _UNCONNECTED_NAMES)
 
 
 def _may_pass(error: BaseException) -> bool:

@@ -46,9 +46,8 @@ class RunningCall:
     command: Command
     # The result of the prepare, if this is a commit or rollback call.
     result: bytes | None
-    # How many calls have had their turn, and how many of those have not ended.
+    # How many calls have had their turn.
     begun: int = 0
-    running: int = 0
     # See `Reply.is_set_aside`.
     is_set_aside: bool = False
     # Whether the latest call began early; see `Rejections.is_early`.

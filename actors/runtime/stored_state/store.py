@@ -23,6 +23,7 @@ from raytx.actors.runtime.steps.ledger import Key, Retention, Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.stored_form import completed
 from raytx.actors.runtime.stored_state.open_rows import OpenRows
+from raytx.orchestrator.core.policy.provider_keys import CallNote
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
     Columns,
@@ -104,6 +105,8 @@ class Store:
         self._guesser: KeyGuesser | None = None
         self._locks: Mapping[Key, LockRow | None] = {}
         self.open_rows = OpenRows()
+        # The stored notes of calls to providers. Any thread may look a step up here.
+        self.call_notes: dict[Key, CallNote] = {}
         # The change that the current batch makes to the number of open rows.
         self._open_change = 0
         try:
@@ -266,6 +269,7 @@ class Store:
             else:
                 changes.locked.append(lock_columns(lock))
         self._locks = {}
+        changes.finished_calls = self._answered_calls(rows)
         self._open_change = self.open_rows.change(rows, was)
         self.tables.write(changes)
 
@@ -281,6 +285,8 @@ class Store:
         self._stored_retention = self.retention
         self.open_rows.count += self._open_change
         self._values.update(values)
+        for key in self._answered_calls(rows):
+            del self.call_notes[key]
         transactions = {transaction for transaction, _ in rows}
         self._new.stored(transactions)
         if not self._steps.keys().isdisjoint(transactions):
@@ -308,19 +314,49 @@ class Store:
 
     def save_meta(self, name: str, value: bytes) -> None:
         """Commit a metadata value alone, unless the disk is full. Raises like `commit`."""
-        for _ in range(2):
-            try:
-                self.tables.begin()
-                self.tables.write(ServiceChanges(meta=[(name, value)]))
-                self.tables.commit()
-            except StoreFullError as error:
-                self.tables.rollback()
-                if self.tables.make_room(error):
-                    continue
-            return
+        self._commit_alone(ServiceChanges(meta=[(name, value)]))
+
+    def load_call_notes(self) -> None:
+        """Load the notes, and delete those whose steps have expired without an answer."""
+        notes = {(txn, step): CallNote(*rest) for txn, step, *rest in self.tables.call_rows()}
+        exempt = self.retention.exempt
+        kept = Retention(kept_from_ms(self.retention.watermark_ms, exempt), exempt)
+        old = [key for key in notes if kept.has_expired(key[0])]
+        if expired := sorted(set(old).difference(self.still_open(old))):
+            self._commit_alone(ServiceChanges(finished_calls=list(expired)))
+        self.call_notes.update((key, notes[key]) for key in notes.keys() - set(expired))
+
+    def save_call_notes(self, notes: Mapping[Key, CallNote]) -> bool:
+        """Commit notes alone, and return False if the disk is full. Raises like `commit`."""
+        rows = [(*key, *note) for key, note in notes.items()]
+        is_stored = self._commit_alone(ServiceChanges(calls=rows))
+        if is_stored:
+            self.call_notes.update(notes)
+        return is_stored
 
     def close(self) -> None:
         self.tables.close()
+
+    def _commit_alone(self, changes: ServiceChanges) -> bool:
+        for _ in range(2):
+            try:
+                self.tables.begin()
+                self.tables.write(changes)
+                self.tables.commit()
+            except StoreFullError as error:
+                self.tables.rollback()
+                if not self.tables.make_room(error):
+                    break
+            else:
+                return True
+        return False
+
+    def _answered_calls(self, rows: Mapping[Key, Row]) -> list[Columns]:
+        """Return the steps whose notes these ledger rows make needless."""
+        notes = self.call_notes
+        return (
+            [key for key in rows if key in notes and rows[key].state is not _ASKED] if notes else []
+        )
 
     def _load_missing(self, transactions: set[str], found: dict[Key, Row]) -> None:
         steps: dict[str, set[str]] = {transaction: set() for transaction in transactions}

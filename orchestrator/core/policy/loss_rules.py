@@ -21,10 +21,6 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import ActKind, epoch_of_execution
 from raytx.orchestrator.wire.records import Act, Decided, FlowEnd, FlowRecords, StoredTransaction
 
-# Stripe, among others, may forget an idempotency key after a day. The last hour is left for an
-# operator to follow the advice. A service's own `keys_kept_ms` replaces this; see `provider_keys`.
-KEYS_KEPT_MS: Final = 23 * 3_600_000
-
 
 class Evidence(Enum):
     """What is known about a transaction's lost run."""

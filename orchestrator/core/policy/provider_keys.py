@@ -1,39 +1,73 @@
 """How long a call may be repeated, given that its provider forgets idempotency keys.
 
-A repeat under a forgotten key is a new request to the provider. If a service sets `keys_kept_ms`,
-it therefore refuses a late repeat with E_KEY_FORGOTTEN, and the shard parks the step. Only an
-operator's retry, which says that the provider has no record of the call, starts the time again.
-Rollbacks are exempt, because they must succeed if there is nothing left to undo. That of an `ask_x`
-is not, since it repeats the prepare's call.
+A repeat under a forgotten key is a new request to the provider. Once its `keys_kept_ms` is nearly
+over, a service therefore refuses the repeat with E_KEY_FORGOTTEN, and the shard parks the step.
+Only an operator's retry, which says that the provider has no record of the call, starts the time
+again. Rollbacks are exempt, because they must succeed if there is nothing left to undo. That of an
+`ask_x` is not, since it repeats the prepare's call.
 
-The log does not record calls. The first call of a prepare is no earlier than its row in the
-ledger, and that of a commit or perform no earlier than the decision. The times are in Unix ms.
+The time begins with the first call that may have reached the provider. A service stores a
+`CallNote` before that call, and withdraws it if the call provably never left. Most calls need no
+note: a prepare has its row in the ledger, and the commit of a young transaction counts from the
+time at which its shard may first have sent it. All times are in Unix ms.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Command
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.messages import Command, Kind
 
 # A repeat needs time to reach the provider, whose clock may also be ahead.
 CALL_MARGIN_MS: Final = 15 * 60_000
 # An operator needs time to follow advice.
 ADVICE_MARGIN_MS: Final = 3_600_000
+# For this long after its transaction began, a commit is called without a note.
+YOUNG_MS: Final = 60_000
 # An operator retries a step that is parked with one of these only after asking its provider.
 LOOKED_UP_CODES: Final = (ErrorCode.KEY_FORGOTTEN, ErrorCode.FAILOVER)
 
 
-def key_age_ms(command: Command, asked_ms: int, wall_ms: int) -> int:
-    """Return how long ago the provider may first have seen a call's key; 0 for a first call.
+class CallNote(NamedTuple):
+    """When a step's call of this `Kind` first left; `called_ms` is 0 if none has."""
+
+    kind: int
+    called_ms: int
+    noted_ms: int
+
+
+def note_of_call(command: Command, kind: Kind, wall_ms: int, *, has_left: bool) -> CallNote:
+    """Make a note that is newer than all that the command knows, even if the clocks differ."""
+    at_ms = max(wall_ms, command.looked_up_ms, command.notes_since_ms)
+    return CallNote(int(kind), at_ms if has_left else 0, at_ms)
+
+
+def first_call_ms(command: Command, asked_ms: int, note: CallNote | None, keys_kept_ms: int) -> int:
+    """Return how early the provider may have seen a call's key; 0 if it cannot know the key.
 
     `asked_ms` is when the ledger noted an earlier call of this prepare, or 0.
     """
-    first_ms = asked_ms or command.first_call_ms
-    return wall_ms - max(first_ms, command.looked_up_ms) if first_ms else 0
+    sent_ms = command.first_call_ms
+    if note is not None and note.noted_ms >= command.notes_since_ms:
+        first_ms = note.called_ms
+    elif asked_ms:
+        first_ms = asked_ms
+    # The service's clock may be behind that of the shard.
+    elif sent_ms < command.notes_since_ms or is_young(command, sent_ms - YOUNG_MS, keys_kept_ms):
+        first_ms = sent_ms
+    else:
+        first_ms = 0
+    return first_ms if first_ms >= command.looked_up_ms else 0
+
+
+def is_young(command: Command, wall_ms: int, keys_kept_ms: int) -> bool:
+    """Whether a commit needs no note. With 0 it does, or any resent message would be parked."""
+    is_commit = command.kind is Kind.COMMIT and keys_kept_ms > 0
+    return is_commit and wall_ms - began_ms_of(command.transaction) < YOUNG_MS
 
 
 def may_repeat(age_ms: int, keys_kept_ms: int) -> bool:
-    return age_ms < keys_kept_ms - min(CALL_MARGIN_MS, keys_kept_ms // 10)
+    return max(age_ms, 0) < keys_kept_ms - min(CALL_MARGIN_MS, keys_kept_ms // 10)
 
 
 def trusted_ms(keys_kept_ms: int) -> int:

@@ -4,7 +4,7 @@ A start converts older data to the one current format. Until then, readers treat
 lacks as empty, so that clients, standbys and the deploy check work with the previous release.
 
 - `formats.py` numbers the formats.
-- `sqlite_steps.py` and `postgres_steps.py` list the migrations, which `sqlite.py` and `postgres.py`
-  apply.
+- `sqlite_steps.py` and `postgres_steps.py` list the migrations, which each engine's
+  `migrations.py` applies.
 - `upgrade_times.py` notes from when the log can rely on what older releases did not record.
 """

@@ -4,8 +4,8 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.errors import DefiniteError, RaytxError
-from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
 from raytx.orchestrator.storage.tables import LAST_VERSION, StoreError, StoreSnapshot
 from raytx.orchestrator.version import VERSION
 

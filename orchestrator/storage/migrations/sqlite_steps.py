@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raytx.orchestrator.storage.migrations.sqlite import Migration, no_table_changes, statements
+from raytx.orchestrator.storage.sqlite.migrations import Migration, no_table_changes, statements
 
 # Records of the types Resolved and Act are listed in `parkings` too.
 _OPERATOR_TABLES = statements(

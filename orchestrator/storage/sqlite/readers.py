@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA, check_readable
 from raytx.orchestrator.storage.migrations.sqlite_steps import (
     LOG_MIGRATIONS,
     READABLE_LOG_SCHEMA,
@@ -14,6 +13,7 @@ from raytx.orchestrator.storage.migrations.sqlite_steps import (
 )
 from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, refused
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
+from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, check_readable
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
 from raytx.orchestrator.storage.tables import (
     ADDED_TABLES,

@@ -48,8 +48,7 @@ _REFUSAL_REMEDIES: dict[str, str] = {
 }
 _REPLAY_REMEDY = (
     "the provider replays a stored error, so a retry gets the same answer until the key expires. "
-    "Look the call up at the provider, where it may have taken effect, and set `keys_kept_ms` on "
-    "the service if you have not"
+    "Look the call up at the provider, where it may have taken effect"
 )
 # Work that is parked with these codes continues by itself once its service is back.
 _RETRIED_AFTER_OUTAGE = (

@@ -8,8 +8,7 @@ import pytest
 
 from postgres_storage.postgres_log import PostgresLog
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations import postgres as migrations
-from raytx.orchestrator.storage.postgres import expiry, schema
+from raytx.orchestrator.storage.postgres import expiry, migrations, schema
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.schema import read_catalog
 from raytx.orchestrator.storage.postgres.spans import read_layout

@@ -14,7 +14,7 @@ from raytx.orchestrator.wire.messages import Redrive, Tick
 from raytx.orchestrator.wire.records import CancelledKey, Decided, Decision, Ended, Parked, Woken
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, begun, only, statuses
 
-TODAY = NOW // DAY
+TODAY = "2023-11-14"
 LATER = NOW + 5 * DAY
 TICK_KEY = "nightly/2023-11-14T00:00:00Z"
 
@@ -91,7 +91,9 @@ def test_a_redriven_key_remembers_its_last_attempt(log, place):
     end(log, first, "E_TIMEOUT")
     second = log.id()
     again = replace(
-        begun(second, "key"), origin=Redrive(first, "1" * 32, "ann", "fixed", ()), start_ms=NOW
+        begun(second, "key"),
+        origin=Redrive(first, "1" * 32, "ann", "fixed", (), was_submitted=True),
+        start_ms=NOW,
     )
     assert statuses(log.append(again)) == ["STORED"]
     end(log, second)

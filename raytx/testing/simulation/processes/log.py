@@ -12,6 +12,7 @@ from zlib import crc32
 
 import msgspec
 
+from raytx.orchestrator.definitions.kept_keys import shortest_keys_kept_ms
 from raytx.orchestrator.storage.log_lookups import LogLookups
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.place import Loss
@@ -61,7 +62,13 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         # The runs that a reload has replaced, whose records this log must not store.
         self.sealed_runs = set(self.cluster.replaced_runs)
         self.actor = TransactionLog(
-            LogSpec(data_dir="", deployment="", run=of_start(self.run), settings=self.settings()),
+            LogSpec(
+                data_dir="",
+                deployment="",
+                run=of_start(self.run),
+                settings=self.settings(),
+                keys_kept_ms=shortest_keys_kept_ms(self.cluster.app.services),
+            ),
             self,
         )
         self.actor._start_erasing = partial(self._start_erasing, self.actor._start_erasing)  # type: ignore[method-assign]

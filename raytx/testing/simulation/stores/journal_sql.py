@@ -12,11 +12,11 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.tables import Turn
-from raytx.orchestrator.storage.migrations.sqlite import FIRST_SCHEMA, migrate
 from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.orchestrator.storage.sql_tables import COMMITS
 from raytx.orchestrator.storage.sqlite import schema
 from raytx.orchestrator.storage.sqlite.database import scratch_database
+from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, migrate
 from raytx.orchestrator.storage.sqlite.tables import (
     SPEND_KEY,
     SqliteLogTables,

@@ -13,14 +13,14 @@ import pytest
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.migrations.sqlite import (
+from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
+from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.orchestrator.storage.sqlite.migrations import (
     Migration,
     check_readable,
     schema_after,
     statements,
 )
-from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
-from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import (
     LOG_SCHEMA,
