@@ -38,6 +38,7 @@ from simulation import (
     payouts,
     popular_rows,
     purchases,
+    repeats,
     subflow_orders,
     transfers,
     waiters,
@@ -71,6 +72,7 @@ RARELY_AIMED = {
     7: generated_plain_last,
     13: generated_last_web,
     26: generated_last_serializable,
+    27: repeats,
     30: generated_last,
 }
 

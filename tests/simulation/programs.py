@@ -284,6 +284,7 @@ class Carrier(Service):
     name = "carrier"
     # A void is repeated after this time, for which a schedule would otherwise idle for a minute.
     call_ms_max = 3_000
+    keys_kept_ms = 24 * 3_600_000
 
     async def prepare_run(self, call: Call, program: Program) -> Result | Refused | NotYet:
         return _answer(program)

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 
+from raytx.orchestrator.core.policy.provider_keys import trusted_ms
 from raytx.orchestrator.wire.messages import Kind, Parent
 from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.operations.orders import begun_of, first_ancestor, parent_or_self
-from raytx.testing.simulation.operations.payments import ProviderRequest
+from raytx.testing.simulation.operations.orders import (
+    NEXT_ATTEMPT,
+    begun_of,
+    first_ancestor,
+    parent_or_self,
+)
+from raytx.testing.simulation.operations.payments import KEYS_KEPT_MS, ProviderRequest
 
 
 def remembered(
@@ -36,6 +42,22 @@ def remembered(
         and one.transaction not in unsafe
         and sent_ms.get(one.key, 0) > backup_ms - CLOCK_SKEW_MS
     }
+
+
+def known_to_providers(
+    lost: SimulatedCluster, restored: SimulatedCluster, requests: list[ProviderRequest]
+) -> set[str]:
+    """Return the orders that have called a provider, which would recognise a repeat's keys.
+
+    It has forgotten older keys, and a redrive has had keys of its own.
+    """
+    # An injected refusal comes from no provider, so nobody would replay it.
+    if lost.options.decline:
+        return set()
+    oldest_ms = restored.wall_ms - trusted_ms(KEYS_KEPT_MS)
+    orders = {first_ancestor(lost, request.call.transaction) for request in requests}
+    unknown = (one for one in requests if one.wall_ms <= oldest_ms or NEXT_ATTEMPT in one.order)
+    return orders - {first_ancestor(lost, request.call.transaction) for request in unknown}
 
 
 def with_all_receipts(
