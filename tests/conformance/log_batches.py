@@ -206,8 +206,10 @@ class LogBatches:
         expected = [model.stored(txn) for txn in sorted(model.transactions)]
         same("stored", sorted(tables.stored(self.records.ids), key=id_of), expected)
         same("keys", tables.bound_to(self.records.keys), model.keys)
-        bound, stored, sizes = tables.look_up(self.records.keys, self.records.ids)
+        bound, spent, stored, sizes = tables.look_up(self.records.keys, self.records.ids)
         same("keys that are looked up", bound, model.keys)
+        unbound = {key: one for key, one in spent.items() if key not in bound}
+        same("spent keys", unbound, model.spent)
         if stored is not None:
             same("looked up", sorted(stored, key=id_of), expected)
             same("sizes", sizes, tables.sizes(self.records.ids))

@@ -5,6 +5,7 @@ The model shares no code with the log, which must give the same answers on every
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -20,6 +21,7 @@ from raytx.orchestrator.wire.log_messages import (
     DueSleeper,
     Pause,
     Pauses,
+    SpentKey,
 )
 from raytx.orchestrator.wire.messages import ActKind, Committing, Parent
 from raytx.orchestrator.wire.reasons import Reason
@@ -91,6 +93,7 @@ class LogModel:
         self.owners: dict[int, tuple[int, int, str]] = {}
         self.transactions: dict[str, Entry] = {}
         self.keys: dict[str, str] = {}
+        self.spent: dict[str, SpentKey] = {}
         # Maps each shard to its newest incarnation and sequence number.
         self.newest: dict[int, tuple[str, int]] = {}
         # Maps each shard to its first incarnation in this run.
@@ -191,8 +194,12 @@ class LogModel:
         }
 
     def forget(self, txn: str) -> None:
-        """Delete a transaction, and free its key."""
-        del self.keys[self.transactions.pop(txn).begun.key]
+        """Delete a transaction, and remember its key."""
+        entry = self.transactions.pop(txn)
+        key = entry.begun.key
+        del self.keys[key]
+        day = time.strftime("%Y-%m-%d", time.gmtime(entry.begun.began_ms // 1_000))
+        self.spent[key] = SpentKey(key, day, entry.decided.code)
 
     def exempt(self) -> list[str]:
         """Publish the transactions that were open below the watermark since it last rose."""
@@ -373,6 +380,8 @@ class LogModel:
             return AppendResult(
                 AppendStatus.BOUND if fits else AppendStatus.CONFLICT, stored=stored
             )
+        if record.key in self.spent:
+            return AppendResult(AppendStatus.SPENT, spent=self.spent[record.key])
         if epoch_of(record.transaction) != self.owners[partition_of(record.transaction)][1]:
             return AppendResult(AppendStatus.FENCED)
         self.keys[record.key] = record.transaction
@@ -405,8 +414,8 @@ class LogModel:
             deadline_ms=record.at_ms,
             duration_ms=0,
         )
-        if bound is None and self._begun(begun).status is AppendStatus.FENCED:
-            return AppendResult(AppendStatus.FENCED)
+        if bound is None and (result := self._begun(begun)).status is not AppendStatus.STORED:
+            return result
         entry = self.transactions[record.transaction]
         if bound is None:
             entry.decided = Decided(

@@ -1,4 +1,4 @@
-"""Standbys roll the previous release's own shop to the present source and back, under load.
+"""Standbys roll the previous release's own shop to the present source, under load.
 
 Run it with -s to see the figures of each phase.
 """
@@ -34,7 +34,6 @@ from tests.story_output import say
 pytestmark = pytest.mark.slow
 OLD = MANUAL.version
 NEW = __version__
-ROLLS = [(NEW, signal.SIGTERM), (OLD, signal.SIGTERM), (NEW, signal.SIGKILL)]
 CUSTOMERS = 4
 ORDERS_PER_PHASE_MIN = 20
 SLEEPERS = 5
@@ -130,23 +129,24 @@ def site(postgres_installed, tmp_path):
         yield Site(shell)
 
 
-def test_the_shop_rolls_forward_and_back_with_exact_books(site):
+@pytest.mark.parametrize("first_ending", [signal.SIGTERM, signal.SIGKILL])
+def test_the_shop_rolls_forward_with_exact_books(site, first_ending):
     active = site.start(OLD, "active")
     standby = site.start(OLD, "standby")
     phases = [active]
     with repeating(site.customers.visit, CUSTOMERS):
         await_orders(site, active, OLD)
         site.raytx(NEW, "backup ../backup")
-        for release, ending in ROLLS:
-            successor = site.start(release, "standby")
+        for ending in (first_ending, signal.SIGTERM):
+            successor = site.start(NEW, "standby")
             assert standby.stop() == 0
             with sleepers_for(site, successor):
                 end(site, active, ending)
                 until(successor.role, "active")
             active = successor
             phases.append(active)
-            standby = site.start(release, "standby")
-            await_orders(site, active, release)
+            standby = site.start(NEW, "standby")
+            await_orders(site, active, NEW)
     until(site.mistakes, {})
     say(f"orders by instance: { {one.log.stem: site.orders_of(one) for one in phases} }")
     say(f"answers: {Counter(site.customers.answers)}")
@@ -155,8 +155,9 @@ def test_the_shop_rolls_forward_and_back_with_exact_books(site):
 
     let_the_orders_expire(site)
     say_the_books(site)
-    for release in (OLD, NEW):
-        say(site.raytx(release, "audit"))
+    say(site.raytx(NEW, "audit"))
+    # The way back is the backup, which the new release has taken of the unconverted data.
+    say(site.raytx(OLD, "list --data ../backup"))
     check_that_doctored_books_fail(site)
 
 

@@ -1,4 +1,4 @@
-"""Real replicas of the previous release and of this one take over from each other, under load.
+"""Real replicas of this release take over from those of the previous one, under load.
 
 Run it by name, with -s to see each step. It needs the repository's history.
 """
@@ -77,25 +77,19 @@ def shop(postgres_installed, request, tmp_path, monkeypatch):
     sys.modules.pop("rollout_shop", None)
 
 
-def test_replicas_roll_forward_from_the_previous_release_and_back(shop):
+def test_replicas_roll_forward_from_the_previous_release(shop):
     (old,) = shop.site.add(PREVIOUS)
     shop.connect()
-    of_old = shop.sleepers()
+    sleepers = shop.sleepers()
     before = data_version(shop.place)
-    (new,) = shop.site.add(CURRENT)
+    shop.site.add(CURRENT)
+    assert data_version(shop.place) == before
     with shop.under_load("forward"):
         assert old.stop() == 0
-    assert data_version(shop.place) == (__version__, before.data_format) != before
-    shop.wake(of_old[:2])
-    of_new = shop.sleepers()
-    shop.site.raytx(PREVIOUS, "submit", shop.order_file, "--flow", "reserve")
-    shop.site.add(PREVIOUS)
-    with shop.under_load("back"):
-        assert new.stop() == 0
-    assert data_version(shop.place) == before
-    shop.wake(of_old[2:] + of_new)
-    shop.check_books(other_entries=[("x", "reserved")])
-    say(shop.site.raytx(PREVIOUS, "audit"))
+    assert data_version(shop.place) == (__version__, 29) != before
+    shop.wake(sleepers)
+    shop.check_books()
+    say(shop.site.raytx(CURRENT, "audit"))
 
 
 def test_the_previous_release_returns_after_an_unfit_replica_has_freed_the_rows(shop):

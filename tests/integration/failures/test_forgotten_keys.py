@@ -5,6 +5,8 @@ import re
 import shlex
 import shutil
 import time
+from collections import Counter
+from contextlib import closing
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -29,7 +31,7 @@ from raytx import (
     Tx,
     connect,
 )
-from raytx.actors.runtime.providers.key_ages import KeyAges
+from raytx.actors.runtime.providers.key_ages import _RunningClock
 from raytx.cli.main import cli
 from raytx.console.queries import Filters, Queries
 from raytx.orchestrator.storage.engines import place_at
@@ -60,11 +62,19 @@ class ForgetfulWallet(Service):
         self.answers = {}
         self.effects = []
         self.calls = 0
+        self.reached = []
+        # The kind of call whose connection is refused.
+        self.refusing = ""
+        self.refusals = 0
         # When raytx has let each kind of call go.
         self.sent_ms = {}
 
     def serve(self, kind, call, sale):
+        if kind == self.refusing:
+            self.refusals += 1
+            raise ConnectionRefusedError
         self.calls += 1
+        self.reached.append(kind)
         now_ms = self.sent_ms.pop(kind, time.time_ns() // 1_000_000)
         at_ms, has_failed = self.answers.get(call.idempotency_key, (0, False))
         is_replay = now_ms - at_ms < 6 * HOUR_MS
@@ -194,6 +204,20 @@ class WalletShop:
 
     def restore(self, after_hours):
         self.run(f"raytx backup {self.data}-backup")
+        self.start_from_backup(after_hours)
+
+    def pause_and_pass_hours(self, hours, *, is_down):
+        self.run("raytx pause --service wallet --reason test")
+        until(lambda: not self.has_running_calls())
+        self.pass_hours(hours, is_down=is_down)
+        self.run("raytx resume --service wallet")
+
+    def has_running_calls(self):
+        refusals = wallet.refusals
+        time.sleep(0.3)
+        return wallet.refusals > refusals
+
+    def start_from_backup(self, after_hours):
         self.client._close_and_log(0)
         self.data = shutil.copytree(f"{self.data}-backup", f"{self.data}-restored", symlinks=True)
         self.ahead_ms += after_hours * HOUR_MS
@@ -229,16 +253,16 @@ def shop(tmp_path, monkeypatch):
     real_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: real_ns() + shop.ahead_ms * 1_000_000)
     monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
-    check = KeyAges.check
+    check = _RunningClock.check
 
-    def note_time(ages, work, operation):
+    def note_time(clock):
         """The test's clock may skip hours while a call is on its way, which no real call takes."""
         now_ms = time.time_ns() // 1_000_000
-        check(ages, work, operation)
-        if operation.name != "send":
-            wallet.sent_ms[work.command.kind.name.lower()] = now_ms
+        check(clock)
+        if clock._operation.name != "send":
+            wallet.sent_ms[clock._work.command.kind.name.lower()] = now_ms
 
-    monkeypatch.setattr(KeyAges, "check", note_time)
+    monkeypatch.setattr(_RunningClock, "check", note_time)
     shop.start()
     yield shop
     shop.client._close_and_log(0)
@@ -297,11 +321,9 @@ def test_the_advice_moves_on_to_the_next_step_whose_key_is_forgotten(shop):
 def test_the_answer_to_an_inquiry_repeats_no_commit(shop, monkeypatch):
     shop.fail(Sale(failing="commit"))
     peers = []
-    check = KeyAges.check
+    check = _RunningClock.check
     monkeypatch.setattr(
-        KeyAges,
-        "check",
-        lambda ages, work, *rest: (peers.append(work.peer), check(ages, work, *rest)),
+        _RunningClock, "check", lambda clock: (peers.append(clock._work.peer), check(clock))
     )
     shop.pass_hours(7, is_down=True)
     until(lambda: peers.count("") > 1)
@@ -394,15 +416,91 @@ def test_a_first_call_is_made_however_late_it_is(shop):
     assert sorted(wallet.effects) == ["commit", "perform", "prepare"]
 
 
-def test_without_a_time_old_calls_are_repeated_with_one_warning(shop, monkeypatch, caplog):
+@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
+def test_without_a_time_a_step_is_parked_until_a_deploy_names_the_real_one(shop, monkeypatch, kind):
     monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", None)
-    for key in "o1", "o2":
-        shop.fail(Sale(failing="perform"), key)
-    until(lambda: wallet.effects.count("perform"), 2)
-    shop.pass_hours(24, is_down=True)
+    shop.pass_hours(0, is_down=True)
+    shop.fail(Sale(failing=kind))
+    shop.pass_hours(0.5)
+    until(shop.parked, [FORGOTTEN])
+    assert "`keys_kept_ms` and deploy" in shop.run("raytx show o1")
+    # The provider has recovered, and still knows the key.
+    wallet.answers = {key: (at_ms, False) for key, (at_ms, _) in wallet.answers.items()}
+    monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", timedelta(hours=6))
+    shop.pass_hours(0, is_down=True)
     shop.wait_until_ended()
-    assert wallet.effects.count("perform") == 4
-    assert caplog.text.count("old_key_repeated") == 1
+    assert sorted(wallet.effects) == ["commit", "perform", "prepare"]
+
+
+@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
+@pytest.mark.parametrize("is_down", [False, True])
+def test_calls_that_never_left_do_not_age_their_keys(shop, kind, is_down):
+    wallet.refusing = kind
+    for number in range(20):
+        shop.client.start(buy, Sale(), key=f"o{number}").answer(WAIT_S)
+    until(lambda: wallet.refusals >= 25)
+    for _ in range(2):
+        # A stop must not cut a call short, whose effect would then be unknown.
+        shop.pause_and_pass_hours(8, is_down=is_down)
+        refusals = wallet.refusals
+        until(lambda refusals=refusals: wallet.refusals > refusals + 1)
+    wallet.refusing = ""
+    until(lambda: wallet.effects.count("perform") == 20 or FORGOTTEN in shop.parked())
+    assert Counter(wallet.effects) == {"prepare": 20, "commit": 20, "perform": 20}
+    shop.wait_until_ended()
+    with closing(place_at(shop.data).read_service("wallet")) as store:
+        assert store.rows("SELECT * FROM calls") == []
+
+
+def test_an_outage_does_not_hide_an_earlier_call(shop):
+    shop.fail(Sale(failing="perform"))
+    wallet.refusing = "perform"
+    until(lambda: wallet.refusals > 1)
+    shop.pass_hours(7, is_down=True)
+    wallet.refusing = ""
+    until(shop.parked, [FORGOTTEN])
+    assert wallet.effects.count("perform") == 1
+
+
+def test_a_backlog_that_was_never_sent_outlasts_a_long_stop(shop):
+    shop.client.submit(reward, Sale(), key="o1").waiting().answer(WAIT_S)
+    shop.run("raytx pause --service wallet --reason test")
+    shop.client.signal(shipped, True, key="o1").answer(WAIT_S)
+    assert shop.client.lookup(key="o1").outcome(WAIT_S).committed
+    shop.pass_hours(48, is_down=True)
+    shop.run("raytx resume --service wallet")
+    until(lambda: wallet.effects or shop.parked(), ["perform"])
+
+
+def test_a_restore_does_not_trust_that_a_call_was_never_sent(shop):
+    wallet.refusing = "commit"
+    shop.client.start(buy, Sale(), key="o1").answer(WAIT_S)
+    until(lambda: wallet.refusals > 1)
+    shop.run(f"raytx backup {shop.data}-backup")
+    wallet.refusing = ""
+    shop.wait_until_ended()
+    shop.start_from_backup(after_hours=7)
+    until(lambda: FORGOTTEN in shop.parked() or wallet.effects.count("commit") > 1)
+    assert wallet.effects.count("commit") == 1
+
+
+@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
+def test_without_keys_only_a_call_that_never_left_is_repeated(shop, monkeypatch, kind):
+    monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", 0)
+    shop.pass_hours(0, is_down=True)
+    wallet.refusing = kind
+    shop.client.start(buy, Sale(failing=kind, has_effect=False), key="o1").answer(WAIT_S)
+    until(lambda: wallet.refusals > 1)
+    wallet.refusing = ""
+    until(shop.parked, [FORGOTTEN])
+    shop.pass_hours(0, is_down=True)
+    until(shop.parked, [FORGOTTEN])
+    assert wallet.reached.count(kind) == 1
+    # Each retry by an operator permits one more call.
+    shop.run("raytx retry o1")
+    until(lambda: wallet.reached.count(kind), 2)
+    until(shop.parked, [FORGOTTEN])
+    assert wallet.reached.count(kind) == 2
 
 
 def test_the_status_says_that_the_provider_replays_an_error(shop):

@@ -83,8 +83,8 @@ def test_parked_unsettled_and_late_transactions_are_kept_when_their_day_expires(
         log.purge(NOW + day * DAY)
     assert log.keys() == set()
     # If a shard's clock is behind, the partition for its day is created again.
-    log.begin("ended")
-    assert log.keys() == {"ended"}
+    log.begin("behind")
+    assert log.keys() == {"behind"}
 
 
 def test_an_open_reader_delays_dropping_a_daily_table_but_does_not_block_writes(log):

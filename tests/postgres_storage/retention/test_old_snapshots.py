@@ -66,11 +66,15 @@ def test_earlier_writes_cost_a_write_nothing(log):
     assert cost() < 1.1 * early
 
 
-def test_the_log_replaces_the_claim_of_an_earlier_release(log):
+def test_an_upgrade_replaces_the_claim_of_an_earlier_release(log):
     source = "SELECT pg_get_functiondef('claim'::regproc)"
     current = log.store.tables.value(source)
     log.store.tables.rows(re.sub(r" AND number >= CASE.*? END;", ";", current, flags=re.DOTALL))
     assert log.store.tables.value(source) != current
+    log.store.tables.script(
+        "DROP TABLE raytx_spent_keys; UPDATE deployment SET schema = schema - 1; "
+        "UPDATE catalog SET table_ids = '{}'"
+    )
     log.reopen()
     with closing(log.store):
         assert log.store.tables.value(source) == current

@@ -22,7 +22,9 @@ from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 
+_DROP_NEWEST = "DROP TABLE raytx_spent_keys, s1_stock_calls"
 _DOWNGRADE = (
+    _DROP_NEWEST,
     "DROP TABLE flow_records, sleepers, raytx_labels, raytx_votes, s1_stock_locks",
     "DROP INDEX raytx_records_identity, raytx_keys_identity",
     "UPDATE deployment SET schema = 1",
@@ -191,10 +193,13 @@ def test_an_older_program_refuses_migrated_tables(stores, monkeypatch) -> None:
             use()
 
 
-@pytest.mark.parametrize("older", [1, SCHEMA_VERSION - 1], ids=["lacks tables", "has all tables"])
+@pytest.mark.parametrize(
+    "older", [1, SCHEMA_VERSION - 1], ids=["lacks tables", "the previous release"]
+)
 def test_the_end_of_a_run_fences_its_owners_and_migrates_nothing(stores, older) -> None:
     if older > 1:
         stores.owners = stores.open(Log), stores.open(Service)
+        stores.rows(_DROP_NEWEST)
         stores.rows(f"UPDATE deployment SET schema = {older}")
     stores.place.end_run(["stock"])
     for owner in stores.owners:

@@ -9,13 +9,15 @@ import pytest
 from raytx.orchestrator.core.policy import loss_rules, lost_requests
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.core.recovery.lost_commits import LostCommits
+from raytx.orchestrator.core.recovery.repeats import Repeats
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing import Options
-from raytx.testing.simulation.operations import restore
+from raytx.testing.simulation.operations import immediate_charges, restore
 from raytx.testing.simulation.operations.orders import lineage_of
 from raytx.testing.simulation.operations.payments import Payments
+from simulation import repeats
 from simulation.planted import BEGUN_WRITES
 from simulation.purchases import simulator
 
@@ -113,6 +115,21 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
         run = next(run for run in runs if run.violation)
     assert "is charged twice" in run.violation.text
     assert simulator().run(run.seed, options).violation is None
+
+
+@pytest.mark.parametrize(
+    ("bug", "sign"),
+    [
+        (patch.object(Repeats, "identity_of", lambda *_: ""), "pays for"),
+        (patch.object(immediate_charges, "refunded_orders", lambda *_: []), "commits unpaid"),
+    ],
+    ids=["a repeat gets new keys", "reconcile misses a refund"],
+)
+def test_a_bug_in_the_repeats_from_other_processes_is_found(bug, sign) -> None:
+    with bug:
+        runs = (repeats.simulator().vary(seed, "") for seed in range(SEEDS_MAX))
+        run = next(run for run in runs if run.violation and sign in run.violation.text)
+    assert repeats.simulator().vary(run.seed, "").violation is None
 
 
 def test_a_receipt_that_is_named_after_its_input_is_found() -> None:

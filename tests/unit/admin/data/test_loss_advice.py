@@ -45,11 +45,12 @@ def test_the_authorization_of_a_run_with_other_keys_is_released(has_same_keys) -
     assert ("release" in if_cancelled(order).then) is not has_same_keys
 
 
-@pytest.mark.parametrize(
-    ("kept_hours", "trusted_hours"),
-    [((), 23), ((0,), 23), ((6,), 5), ((168,), 167), ((168, 0), 23), ((24, 6), 5), ((1,), 0.75)],
-)
-def test_the_most_forgetful_provider_limits_a_retry(kept_hours, trusted_hours) -> None:
-    order = ORDER._replace(keys_kept_ms=tuple(hours * HOUR_MS for hours in kept_hours))
+@pytest.mark.parametrize(("kept_hours", "trusted_hours"), [(24, 23), (6, 5), (168, 167), (1, 0.75)])
+def test_the_time_for_which_keys_are_kept_limits_a_retry(kept_hours, trusted_hours) -> None:
+    order = ORDER._replace(keys_kept_ms=kept_hours * HOUR_MS)
     assert order._replace(age_ms=trusted_hours * HOUR_MS - 1).is_recognised
     assert not order._replace(age_ms=trusted_hours * HOUR_MS).is_recognised
+
+
+def test_served_work_is_never_retried_at_a_provider_without_keys() -> None:
+    assert not ORDER._replace(keys_kept_ms=0).is_recognised

@@ -13,6 +13,7 @@ def lose_commits(bench: FlowBench, days_ago: int = 0) -> FlowBench:
     tables.loss_ms = bench.now_ms
     bench.now_ms += days_ago * DAY_MS
     bench.log = LogStore(tables, "run", 7 * DAY_MS)
+    bench.log.keys_kept_ms = DAY_MS
     bench.sent.clear()
     bench.restart()
     return bench

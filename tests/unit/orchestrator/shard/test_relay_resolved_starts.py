@@ -8,6 +8,8 @@ from itertools import count
 import pytest
 
 from raytx import Tx
+from raytx.orchestrator.core.load import admission
+from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.orchestrator.wire.messages import ActKind
 from simulation.club import Entry, booking
@@ -26,16 +28,25 @@ async def start_two(tx: Tx, _: Entry) -> None:
     tx.start("rsvp", ADA, key="held up")
 
 
+def refusing_bookings(check):
+    def checked(versions, request):
+        if request.saga == "booking":
+            raise invalid_input("this release refuses the booking")
+        return check(versions, request)
+
+    return checked
+
+
 @contextmanager
 def parked_start() -> Iterator[Driven]:
     """The first start is parked and being retried, and the second keeps the parent open."""
     with driven(app_of(start_two), retention_ms=1_000) as cluster:
         cluster.pause("rsvp")
-        cluster.submit("booking", Entry(name="eve"), CHILD)
-        cluster.run_for(100)
         cluster.submit("parent", ADA, PARENT)
-        cluster.run_for(300)
-        assert [one.code for one in cluster.stored(PARENT).parked] == ["E_KEY_CONFLICT"]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(admission, "check", refusing_bookings(admission.check))
+            cluster.run_for(300)
+        assert [one.code for one in cluster.stored(PARENT).parked] == ["E_INVALID_INPUT"]
         cluster.freeze(cluster.roles["shard-1"])
         act(cluster, ActKind.RETRY)
         yield cluster

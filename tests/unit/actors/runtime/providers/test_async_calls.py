@@ -1,4 +1,4 @@
-"""Tests which messages wait for an `ask_x` call, when a second call starts, and when calls end."""
+"""Tests which messages wait for an `ask_x` call, when another call starts, and when calls end."""
 
 from __future__ import annotations
 

@@ -8,12 +8,12 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from raytx import NotYet, RateLimit, RateLimited
+from raytx import RateLimit, RateLimited
 from raytx.actors.runtime.providers.call_queues import CallQueues, Claim, Group, Slots
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.wire.messages import Command, Kind
-from unit.actors.runtime.providers.desk import EMPTY, SLOTS, Desk, HttpStatusError, Void, taking
+from unit.actors.runtime.providers.desk import EMPTY, SLOTS, Desk, HttpStatusError, taking
 
 
 @pytest.mark.parametrize("status", [429, 403, 503])
@@ -140,35 +140,8 @@ def test_a_call_that_is_cancelled_as_it_gets_its_turn_frees_its_slot() -> None:
         assert runner.run(run()) is False
 
 
-@pytest.mark.parametrize("second", ["slow", "hangs", "fails", "rejected", "not yet"])
-@pytest.mark.parametrize(("call_s", "left_s"), [(20, 30), (50, 60)])
-def test_a_slow_call_still_answers_whatever_its_second_call_does(second, call_s, left_s) -> None:
-    async def behave(_step: str, number: int) -> NotYet | None:
-        if number == 1 or second in ("slow", "hangs"):
-            return await asyncio.sleep(call_s if number == 1 or second == "slow" else 1_000)
-        if second == "not yet":
-            return NotYet("in progress")
-        raise HttpStatusError(409 if second == "fails" else 429)
-
-    desk = Desk(behave)
-    desk.send("order", 0, left_ms=1_000 * left_s)
-    desk.run(call_s + 0.1)
-    assert desk.began_s["order"] == [0, left_s / 2]
-    # A refusal would not prove that the other call has had no effect.
-    assert desk.answers["order"].answer == Void()
-    assert desk.answers["order"].is_only is False
-
-
-def test_a_second_call_outlives_the_timeout_of_the_first() -> None:
-    desk = Desk(lambda _step, number: asyncio.sleep(1_000 if number == 1 else 20))
-    desk.send("order", 0, left_ms=100_000)
-    desk.run(71)
-    assert desk.began_s["order"] == [0, 50]
-    assert list(desk.answers) == ["order"]
-
-
-def test_a_call_that_answers_in_time_is_not_repeated() -> None:
-    desk = Desk(taking(14))
+def test_a_slow_call_gets_no_second_call_beside_it() -> None:
+    desk = Desk(taking(29))
     desk.send("order", 0, left_ms=30_000)
     desk.run(100)
     assert desk.began_s["order"] == [0]

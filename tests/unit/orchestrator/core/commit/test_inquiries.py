@@ -32,6 +32,10 @@ def answer_to(bench: CoreBench, prepare: Command) -> list[Command]:
     return bench.core.inquire([Inquiry(prepare.transaction, prepare.step, 1)])[0]
 
 
+def caller_identity_of(bench: CoreBench, transaction: str) -> str:
+    return bench.core._open.by_id[transaction].begun.caller_identity
+
+
 def test_a_step_that_waits_is_not_in_doubt_and_a_resolved_one_is_settled_as_resolved() -> None:
     steps = step("a"), step("b", "a", finish_retry=RetryPolicy(attempts_max=1))
     bench = CoreBench(saga(*steps, rollback_order=RollbackOrder.REVERSED))
@@ -44,6 +48,7 @@ def test_a_step_that_waits_is_not_in_doubt_and_a_resolved_one_is_settled_as_reso
     (rollback,) = commands(bench.stored(bench.reply(second, Status.NO, "SOLD")))
     assert answer_to(bench, first) == [not_in_doubt]
     settled = replace(not_in_doubt, step="b", kind=Kind.ROLLBACK, reason=rollback.reason)
+    settled = replace(settled, identity=caller_identity_of(bench, first.transaction))
     assert answer_to(bench, second) == [settled]
     bench.stored(bench.reply(rollback, Status.ERROR, "E_BUSY"))
     resolve = ActRequest(

@@ -111,6 +111,7 @@ class FlowBench:
         self.now_ms = 1_700_000_000_000
         self.options = {"open_max": 40, "limit": thread_limit()} | options
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 7 * DAY_MS)
+        self.log.keys_kept_ms = DAY_MS
         self.silent: set[str] = set()
         self.failing: set[str] = set()
         self.other_flows: list[Flow] = []

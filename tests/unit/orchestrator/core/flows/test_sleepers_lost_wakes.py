@@ -47,6 +47,7 @@ def after_lost_commit(flow, wake) -> FlowBench:
     tables.loss_ms = bench.now_ms
     tables.loss_epoch = 2
     bench.log = LogStore(tables, "run", 7 * DAY_MS)
+    bench.log.keys_kept_ms = DAY_MS
     bench.restart()
     return bench
 

@@ -181,7 +181,7 @@ def test_closing_ends_the_doubt_of_only_the_loss_that_the_operator_has_seen() ->
 
 def of_release_0_3(flow, monkeypatch) -> FlowBench:
     with monkeypatch.context() as patch:
-        patch.setattr(LogStore, "_note_loss_at_upgrade", lambda *_: None)
+        patch.setattr(LogStore, "_note_upgrade", lambda *_: None)
         bench = FlowBench(flow, external={("stock", "take")})
     bench.silent = {"take"}
     bench.submit()

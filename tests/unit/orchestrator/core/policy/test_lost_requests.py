@@ -122,9 +122,24 @@ def test_a_repeat_of_a_surviving_key_gets_its_outcome() -> None:
 
 
 @pytest.mark.parametrize("delay_ms", [0, 1], ids=["parked", "asleep"])
-@pytest.mark.parametrize("served", [None, ("pay",)])
-def test_a_repeat_is_retried_only_if_nothing_was_served(served, delay_ms) -> None:
+@pytest.mark.parametrize("served", [(), ("pay",)])
+def test_the_retry_of_a_repeat_must_say_what_was_served(served, delay_ms) -> None:
     bench = after_loss()
+    repeat(bench, start_ms=bench.now_ms + DAY_MS // 2 if delay_ms else 0)
+    assert bench.said(bench.act(ActKind.RETRY)) == ("REJECTED", "E_INVALID_INPUT")
+    assert bench.sent == []
+    bench.act(ActKind.RETRY, served=served)
+    bench.wait(DAY_MS // 2)
+    assert bench.steps(Kind.COMMIT) == ["pay"]
+
+
+@pytest.mark.parametrize("delay_ms", [0, 1], ids=["parked", "asleep"])
+@pytest.mark.parametrize("served", [None, ("pay",)])
+def test_a_repeat_of_an_earlier_releases_run_is_retried_only_if_nothing_was_served(
+    served, delay_ms
+):
+    bench = after_loss()
+    bench.core.repeats.upgraded_ms = bench.now_ms
     repeat(bench, start_ms=bench.now_ms + DAY_MS if delay_ms else 0)
     assert bench.said(bench.act(ActKind.RETRY, served=served)) == ("REJECTED", "E_INVALID_INPUT")
     assert bench.sent == []
