@@ -184,6 +184,8 @@ def log_calls(batches) -> dict[str, list[tuple]]:
         "stored": [*zip(ids)],
         "history": [*zip(ids)],
         "by_key": [*zip(keys)],
+        "spent": [*zip([*keys, *model.spent])],
+        "all_begun": [(3,)],
         "load": [(keys, ids), ([], [])],
         "acts": [(), ("",), (None, 2), (None, -1), *zip(ids)],
         "resume": [(ReadPosition(0, 50),), (ReadPosition(0, 1 << 40),)],

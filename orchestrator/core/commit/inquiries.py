@@ -131,7 +131,7 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
         execution=execution,
         reason=None if execution else decided.reason,
         # This answer may make the service repeat a call to its provider.
-        first_call_ms=decided.at_ms if kind is Kind.COMMIT and not execution else 0,
+        decided_ms=decided.at_ms if kind is Kind.COMMIT and not execution else 0,
     )
 
 

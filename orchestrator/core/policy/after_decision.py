@@ -12,7 +12,7 @@ from raytx.orchestrator.core.policy.verdicts import ParkStep, Retry, RuleName
 from raytx.orchestrator.errors import ErrorCode
 
 # A step that is parked with one of these codes is sent only after an operator's retry.
-MANUAL_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER, ErrorCode.KEY_FORGOTTEN)
+MANUAL_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER)
 
 
 def on_error(step: StepFacts, wall_ms: int, *, is_refused: bool) -> ParkStep | None:

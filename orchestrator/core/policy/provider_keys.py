@@ -7,23 +7,19 @@ again. Rollbacks are exempt, because they must succeed if there is nothing left 
 `ask_x` is not, since it repeats the prepare's call.
 
 The time begins with the first call that may have reached the provider. A service stores a
-`CallNote` before that call, and withdraws it if the call provably never left. Most calls need no
-note: a prepare has its row in the ledger, and the commit of a young transaction counts from the
-time at which its shard may first have sent it. All times are in Unix ms.
+`CallNote` before that call, and withdraws it if the call provably never left. A prepare usually
+needs no note, because it has its row in the ledger. The times are in Unix ms.
 """
 
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Command, Kind
 
 # A repeat needs time to reach the provider, whose clock may also be ahead.
 CALL_MARGIN_MS: Final = 15 * 60_000
 # An operator needs time to follow advice.
 ADVICE_MARGIN_MS: Final = 3_600_000
-# For this long after its transaction began, a commit is called without a note.
-YOUNG_MS: Final = 60_000
 # An operator retries a step that is parked with one of these only after asking its provider.
 LOOKED_UP_CODES: Final = (ErrorCode.KEY_FORGOTTEN, ErrorCode.FAILOVER)
 
@@ -42,28 +38,18 @@ def note_of_call(command: Command, kind: Kind, wall_ms: int, *, has_left: bool) 
     return CallNote(int(kind), at_ms if has_left else 0, at_ms)
 
 
-def first_call_ms(command: Command, asked_ms: int, note: CallNote | None, keys_kept_ms: int) -> int:
+def first_call_ms(command: Command, asked_ms: int, note: CallNote | None) -> int:
     """Return how early the provider may have seen a call's key; 0 if it cannot know the key.
 
     `asked_ms` is when the ledger noted an earlier call of this prepare, or 0.
     """
-    sent_ms = command.first_call_ms
     if note is not None and note.noted_ms >= command.notes_since_ms:
         first_ms = note.called_ms
-    elif asked_ms:
-        first_ms = asked_ms
-    # The service's clock may be behind that of the shard.
-    elif sent_ms < command.notes_since_ms or is_young(command, sent_ms - YOUNG_MS, keys_kept_ms):
-        first_ms = sent_ms
+    elif 0 < command.decided_ms < command.notes_since_ms and not asked_ms:
+        first_ms = command.decided_ms
     else:
-        first_ms = 0
+        first_ms = asked_ms
     return first_ms if first_ms >= command.looked_up_ms else 0
-
-
-def is_young(command: Command, wall_ms: int, keys_kept_ms: int) -> bool:
-    """Whether a commit needs no note. With 0 it does, or any resent message would be parked."""
-    is_commit = command.kind is Kind.COMMIT and keys_kept_ms > 0
-    return is_commit and wall_ms - began_ms_of(command.transaction) < YOUNG_MS
 
 
 def may_repeat(age_ms: int, keys_kept_ms: int) -> bool:

@@ -71,10 +71,9 @@ def test_an_upgrade_replaces_the_claim_of_an_earlier_release(log):
     current = log.store.tables.value(source)
     log.store.tables.rows(re.sub(r" AND number >= CASE.*? END;", ";", current, flags=re.DOTALL))
     assert log.store.tables.value(source) != current
-    log.store.tables.script(
-        "DROP TABLE raytx_spent_keys; UPDATE deployment SET schema = schema - 1; "
-        "UPDATE catalog SET table_ids = '{}'"
-    )
+    log.store.tables.rows("DROP TABLE raytx_spent_keys")
+    log.store.tables.rows("UPDATE deployment SET schema = schema - 1")
+    log.store.tables.rows("UPDATE catalog SET table_ids = '{}'")
     log.reopen()
     with closing(log.store):
         assert log.store.tables.value(source) == current

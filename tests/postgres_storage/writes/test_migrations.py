@@ -204,7 +204,7 @@ def test_the_end_of_a_run_fences_its_owners_and_migrates_nothing(stores, older) 
     stores.place.end_run(["stock"])
     for owner in stores.owners:
         with pytest.raises(SupersededError):
-            owner.turn(day=1)
+            owner.tables.confirm()
     assert version(stores) == older
     assert stores.losses() == []
 

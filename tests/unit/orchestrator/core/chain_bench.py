@@ -125,7 +125,7 @@ class ChainBench:
         flow = Flow(name="flow", input=Program, run=interpret, services=[*self.services.values()])
         self._sagas = {(one.name, one.version): one for one in (flow, *sagas)}
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 10**9)
-        self.log.keys_kept_ms = DAY_MS
+        self.log.keys_kept_ms = 24 * 3_600_000
         self.now_ms = NOW_MS
         self._sequence = 0
         self._engines = {name: MemoryEngine() for name in self.services}

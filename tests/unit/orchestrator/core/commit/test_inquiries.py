@@ -83,8 +83,8 @@ def test_a_row_of_an_ended_transaction_follows_the_log(decision, decided, row, a
         Inquiry(identity, "a", epoch=1, execution=row), stored, 0
     )
     may_call = answer == (Kind.COMMIT, 0)
-    assert command.first_call_ms == (stored.decided.at_ms if may_call else 0)
-    assert replace(command, first_call_ms=0) == Command(
+    assert command.decided_ms == (stored.decided.at_ms if may_call else 0)
+    assert replace(command, decided_ms=0) == Command(
         identity, "a", kind, attempt=0, epoch=2, operation="", execution=execution
     )
 
