@@ -445,7 +445,7 @@ def test_calls_that_never_left_do_not_age_their_keys(shop, kind, is_down):
         refusals = wallet.refusals
         until(lambda refusals=refusals: wallet.refusals > refusals + 1)
     wallet.refusing = ""
-    until(lambda: wallet.effects.count("perform") == 20 or FORGOTTEN in shop.parked())
+    until(lambda: len(wallet.effects) >= 60 or FORGOTTEN in shop.parked())
     assert Counter(wallet.effects) == {"prepare": 20, "commit": 20, "perform": 20}
     shop.wait_until_ended()
     with closing(place_at(shop.data).read_service("wallet")) as store:
