@@ -86,8 +86,7 @@ class Outcome(Generic[ValueT]):
         redrive_of: the id of the aborted transaction that this one has replaced, if an operator has
             redriven the key.
         not_found: whether a cancel has found no transaction with the key, and so has undone
-            nothing. The key was never submitted, or its transaction ended before the retention
-            period and may have committed. The status is ABORTED, and the code is E_CANCELLED.
+            nothing. The status is ABORTED, and the code is E_CANCELLED.
     """
 
     transaction: str
