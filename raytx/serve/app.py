@@ -148,8 +148,8 @@ def create_app(
         The check of the `Host` header keeps a web page in your browser from calling the API. It
         does not keep out other machines.
 
-        `/docs` and `/openapi.json` need no token. They describe the API, and show no data of
-        transactions or services.
+        If the API has tokens, `/docs` and `/openapi.json` need one of them. A browser asks for a
+        user name, which may be anything, and a password, which is the token.
     """
     tokens = None if tokens is None else list(tokens)
     check_rights(tokens or (), client.deployment.app)
@@ -261,8 +261,8 @@ class HttpApi:
                 self._route("POST", "/v1/transactions/{transaction}/cancel", self._cancel),
                 self._route("POST", "/v1/transactions/{transaction}/redrive", self._redrive),
                 Route("/", pages.start),
-                Route("/docs", pages.page),
-                Route("/openapi.json", pages.document),
+                self._docs_route("/docs", pages.page),
+                self._docs_route("/openapi.json", pages.document),
                 Mount("/static", StaticFiles(packages=[("raytx.console", "static")])),
             ],
             middleware=[*access.middleware(), *prefix_middleware(path_prefix)],
@@ -310,6 +310,18 @@ class HttpApi:
             return response
 
         return Route(path, uncached, methods=[method])
+
+    def _docs_route(self, path: str, page: Callable[[Request], Awaitable[Response]]) -> Route:
+        async def answer(request: Request) -> Response:
+            if self._access.may_read_docs(request):
+                return await page(request)
+            detail = "send Authorization: Bearer TOKEN, or enter the token as a browser's password"
+            challenge = {"www-authenticate": 'Basic realm="The password is the token"'}
+            return problem(
+                HTTPStatus.UNAUTHORIZED, ErrorCode.UNAUTHORIZED, detail, headers=challenge
+            )
+
+        return Route(path, answer)
 
     async def _submit(self, request: Request, caller: Caller) -> Response:
         caller.require("submit", request.path_params["saga"])

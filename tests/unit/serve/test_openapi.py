@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
+
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.definitions.saga import Saga, Step
@@ -45,8 +47,20 @@ def test_models_of_any_name_and_kind_get_a_schema():
     assert {"Transaction", "raytx.Transaction"} <= document["components"]["schemas"].keys()
 
 
-async def test_the_docs_page_needs_no_token_and_lists_every_route(client):
+@pytest.mark.parametrize("path", ["/docs", "/openapi.json"])
+async def test_the_docs_need_the_token_which_a_browser_sends_as_a_password(client, path):
     async with caller(client, token="t" * 32) as http:
+        for wrong in ("", "Bearer x", "Basic eDp5", "Basic =x="):
+            refused = await http.get(path, headers={"Authorization": wrong})
+            assert refused.status_code == 401
+            assert refused.headers["www-authenticate"].startswith("Basic ")
+        assert (await http.get(path, auth=("ann", "t" * 32))).status_code == 200
+        assert (await http.get("/v1/changes", auth=("ann", "t" * 32))).status_code == 401
+        assert (await http.get("/")).status_code == 307
+
+
+async def test_the_docs_page_lists_every_route(client):
+    async with caller(client, {"Authorization": f"Bearer {'t' * 32}"}, token="t" * 32) as http:
         start = await http.get("/")
         assert start.status_code == 307
         assert start.headers["location"] == "docs"
