@@ -161,14 +161,14 @@ def _link_to_originals(copy: Path) -> None:
                 (copy / place).symlink_to(target)
 
 
-def pack_code(data_dir: Path, code: DeployedCode, *, with_hidden: bool = False) -> bytes:
-    """Pack a copy for other machines. Hidden files, such as `.env`, may contain passwords."""
+def pack_code(data_dir: Path, code: DeployedCode) -> bytes:
+    """Pack a copy for other machines."""
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as packed:
         for name in (CODE_MANIFEST, *code.files):
             path = data_dir / FOLDER / code.digest / name
             # An earlier release of raytx may have copied private files.
-            if path.exists() and (with_hidden or not is_private(path)):
+            if path.exists() and not is_private(path):
                 packed.write(path, name)
     return archive.getvalue()
 

@@ -39,7 +39,7 @@ def test_stored_code_has_no_hidden_files_but_finds_those_of_its_machine(tmp_path
         code = copier.wait()
     place = place_at(postgres_url)
     place.create_stores(())
-    place.store_code(code.digest, pack_code(tmp_path, code, with_hidden=False))
+    place.store_code(code.digest, pack_code(tmp_path, code))
     for path in files:
         path.write_text("second machine")
     (entry,) = entries_of(place.path, fetch_code(place, code.digest))
