@@ -16,7 +16,7 @@ _ISSUED = re.compile(
 # Digits in a hexadecimal id or digest are no card's, and neither is the fraction of a number.
 _DIGITS = re.compile(
     r"(?P<other>\b(?=\d*+[a-f])[0-9a-f]{24,}+\b|\b000\d{13}-[0-9a-f]{1,32}\b|\b\d++\.\d++)"
-    r"|\d{4,}+(?:[ -]\d++)*+",
+    r"|\d{4,}+(?:[ -]\d++)*",
     re.ASCII,
 )
 _GROUP_DIGITS = range(3, 8)

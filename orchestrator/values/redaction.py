@@ -31,11 +31,12 @@ _FLAGS = re.IGNORECASE | re.VERBOSE
 _ENDS_AS_SECRET = re.compile(rf"{_NAME_ENDING} \Z", _FLAGS)
 _ASSIGNED = re.compile(
     rf"""
+    (?! (?<=--) [\w-]{{1,32}} : \  )  # A message about a command's option begins like this.
     ( {_NAME_ENDING} \\?["']? \s*+ (?: => | [=:] ) \s*+ )
     (?: \[redacted\]
-      | b?" (?: [^"\\\n] | \\. )*+ "? | b?' (?: [^'\\\n] | \\. )*+ '? | \\" [^"\n]*+ "?
+      | b?" (?: [^"\\\n] | \\. )* "? | b?' (?: [^'\\\n] | \\. )* '? | \\" [^"\n]*+ "?
       | (?: (?: bearer | basic | token | apikey | key | bot ) \ ++ )?
-        (?: \[redacted\] | (?: [^\s,;}}\])"'`] | [,;)"'`] (?=\w) (?! \w{{1,32}} [=:] ) )++ )
+        (?: \[redacted\] | (?: [^\s,;}}\])"'`] | [,;)"'`] (?=\w) (?! \w{{1,32}} [=:] ) )+ )
     )
     """,
     _FLAGS,
@@ -50,7 +51,7 @@ _WORDS = re.compile(r"[A-Z]?[a-z]{1,15}(?:[-/][a-z]{1,15})?\.*")
 # A password may contain an unescaped @ or /, but the digits after a host are its port.
 _URL_LOGIN = re.compile(
     r"""://(?P<user> [^\s/:"\[?\#]* )
-    (?: : (?P<password> [^\s/"]* | (?! \d{1,5} [/?\#] ) (?: (?!://) [^\s"@] )++ ) )? @""",
+    (?: : (?P<password> [^\s/"]* | (?! \d{1,5} [/?\#] ) (?: (?!://) [^\s"@] )+ ) )? @""",
     re.VERBOSE,
 )
 # A longer user name without a password is taken for a token.

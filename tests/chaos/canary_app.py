@@ -165,7 +165,7 @@ pay = Saga(
     input=Payment,
     deadline_ms=60_000,
     example=lambda number: {"number": number},
-    business_key=lambda data: f"{data.card_token} {data.number}",
+    business_key=lambda data: f"payment {data.number}",
     steps=[
         Step(
             name="charge",

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.policy.facts import StepFacts
 from raytx.orchestrator.core.policy.verdicts import ParkOrder, RuleName
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.values.shell_words import shell_word
 from raytx.orchestrator.wire.messages import ActKind, epoch_of_execution
 from raytx.orchestrator.wire.records import Act, Decided, FlowEnd, FlowRecords, StoredTransaction
 
@@ -179,7 +180,7 @@ def on_doubted_request(step: str, confirmation: str, request: str) -> ParkOrder:
     parking = _park(
         f"; the served step {step!r} was not sent, because its request rests on lost values and "
         "may have changed. If the provider got the same request, retry with --served "
-        f"{confirmation}; otherwise resolve the transaction",
+        f"{shell_word(confirmation)}; otherwise resolve the transaction",
         private=f". The request is now {request}",
     )
     return replace(parking, confirmation=confirmation)

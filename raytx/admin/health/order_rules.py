@@ -1,6 +1,5 @@
 """The health rules for orders that are refused, late, parked or aborted."""
 
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 
@@ -35,6 +34,7 @@ from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.values.shell_words import shell_word
 
 REFUSAL_SHOWN_MS = 60_000
 MESSAGE_CHARS_SHOWN = 500
@@ -99,7 +99,7 @@ def jumps(observed: Observed) -> Iterator[Advice]:
 
 def _jump_remedy(observed: Observed, jump: AbortJump, aborted: Mapping[str, str]) -> str:
     options = (
-        f"--{'flow' if name == 'saga' else name} {shlex.quote(value)}"
+        f"--{'flow' if name == 'saga' else name} {shell_word(value)}"
         for name, value in aborted.items()
     )
     redrive = f"`raytx redrive {' '.join(options)} --dry-run` lists the orders that can run again"

@@ -84,7 +84,7 @@ def tops(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         configure_logging("shard-0", work / "data", LogLevel.DEBUG)
         try:
             for number in range(TRANSACTIONS):
-                shop.submit(f"{canary_app.TOKEN}-{number}", "pay", {"number": number})
+                shop.submit(f"order-{number}", "pay", {"number": number})
             shop.settle()
         finally:
             shop.close()
