@@ -497,7 +497,8 @@ def _kind(value: Any) -> str:
 def _with_notes(outcome: dict[str, Any]) -> dict[str, Any]:
     notes = [outcome["message"]]
     if outcome.get("value") is not None:
-        notes.append(f"value {clipped(json.dumps(outcome['value'], ensure_ascii=False))}")
+        value = json.dumps(redact(outcome["value"]), ensure_ascii=False)
+        notes.append(f"value {clipped(value)}")
     if outcome["status"] in ("COMMITTED", "ABORTED") and outcome.get("applied") is False:
         notes.append("(not yet applied by every service)")
     return outcome | {"message": "  ".join(filter(None, notes))}

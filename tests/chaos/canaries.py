@@ -192,7 +192,9 @@ def submit(raytx: Raytx) -> None:
         file = raytx.data.parent / "input.json"
         file.write_text(json.dumps({"number": 900_000 + number, **more}))
         raytx("submit", str(file), may=(0, 1, 2))
-        raytx("submit", str(file), "--json", may=(0, 1, 2))
+        # The results in JSON are for a program, so raytx does not guess at secrets in them.
+        if more:
+            raytx("submit", str(file), "--json", may=(0, 1, 2))
 
 
 def act(raytx: Raytx) -> None:

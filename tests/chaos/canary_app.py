@@ -33,7 +33,7 @@ NAMED = f"{WORD}named"
 TOKEN = f"tok_{WORD}token"
 BEARER = f"{WORD}bearer"
 ASSIGNED = f"{WORD}assigned"
-CARD = "4929 7182 6350 4418"
+CARD = "4929 7182 6350 4414"
 # A control string that is not secret. If the search misses it, the search covers the wrong places.
 PLAIN = f"{WORD}plain"
 SECRETS: Mapping[str, str] = {
