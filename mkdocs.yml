@@ -53,6 +53,7 @@ nav:
           - how-to/write-a-flow.md
           - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md
+          - how-to/batches.md
       - Clients:
           - how-to/submit.md
           - how-to/serve-http.md

@@ -20,7 +20,19 @@ from psycopg import Connection
 from pydantic import BaseModel
 
 from benchmarks.paired_runs import Figures, compare, parser_for, say
-from raytx import Abort, App, Call, DatabaseService, Event, Flow, Service, Tx, connect
+from raytx import (
+    Abort,
+    App,
+    BatchResult,
+    Call,
+    DatabaseService,
+    Event,
+    Flow,
+    Service,
+    TransactionQuery,
+    Tx,
+    connect,
+)
 from raytx.testing.postgres_server import PostgresServer
 
 DEADLINE_MS: Final = 600_000
@@ -103,7 +115,23 @@ async def circulate(tx: Tx, mailing: Mailing) -> None:
     tx.after_commit(mail.perform_send, len(mailing.addresses))
 
 
-app = App(flows=[take, announce, collect, bill, circulate])
+@Flow.define(services=[mail])
+async def remind(tx: Tx, size: Size) -> None:
+    tx.after_commit(mail.perform_send, size.count)
+
+
+@Flow.define(services=[])
+async def total(_tx: Tx, result: BatchResult) -> int:
+    return result.committed
+
+
+@Flow.define(services=[])
+async def remind_all(tx: Tx, size: Size) -> None:
+    inputs = {f"{size.count}/{number}": Size(count=number) for number in range(size.count)}
+    tx.start_all(remind, inputs, key=f"total/{size.count}", then=total)
+
+
+app = App(flows=[take, announce, collect, bill, circulate, remind, total, remind_all])
 
 
 def direct_steps(client: Any, count: int, *, aborts: bool = False) -> None:
@@ -123,6 +151,15 @@ def events(client: Any, count: int) -> None:
         handle.waiting()
         client.signal(added, number, key=key, item=str(number)).answer()
     assert handle.outcome().committed
+
+
+def batch(client: Any, count: int) -> None:
+    """Run a batch to its end. A parked transaction fails the run."""
+    assert client.submit(remind_all, Size(count=count)).outcome().committed
+    while not client.transactions(TransactionQuery(key=f"total/{count}")).answer():
+        assert not client.transactions(TransactionQuery(parked=True)).answer()
+        time.sleep(0.5)
+    assert client.lookup(key=f"total/{count}").outcome().value == count
 
 
 def invoice_of(count: int) -> Invoice:
@@ -153,6 +190,7 @@ CASES: Final = {
     "events": Case(events, 50),
     "input_of_texts": Case(partial(submit_input, circulate), 16_000, mailing_of),
     "input_of_models": Case(partial(submit_input, bill), 10_000, invoice_of),
+    "batch": Case(batch, 10_000),
 }
 
 

@@ -34,9 +34,9 @@ the other terms, such as *shard*, *prepare*, *hold*, *quantity*, *ledger* and *p
 ADVANCED_INTRODUCTION: Final = "Python's `help` shows the arguments and attributes of these names."
 SECTIONS: Final = {
     "Clients": """connect Client Handle Outcome OutcomeKind AnswerHandle QueryHandle Waiting
-        Snapshot Change Changes""",
+        Snapshot Change Changes BatchProgress""",
     "Flows": """Flow Tx Subflow Event ReceivedEvent Abort StepError StepFailed WaitTimeout
-        RetryPolicy""",
+        RetryPolicy Turns BatchResult""",
     "Services": """SerializableService State Refused TooLittle Hold DatabaseService DjangoService
         WebService Web Service Call NotYet RateLimit RateLimited
         HttpService backward_compatible ServiceAudit""",
@@ -57,6 +57,7 @@ SECTIONS: Final = {
 }
 # Only raytx constructs these classes, so the page omits their constructors.
 RETURNED: Final = {
+    "BatchProgress",
     "Client",
     "Project",
     "Handle",

@@ -130,6 +130,7 @@ class ErrorCode(StrEnum):
     UNKNOWN_SAGA = "E_UNKNOWN_SAGA"
     KEY_CONFLICT = "E_KEY_CONFLICT"
     KEY_SPENT = "E_KEY_SPENT"
+    KEY_USED = "E_KEY_USED"
     OVERLOADED = "E_OVERLOADED"
     DRAINING = "E_DRAINING"
     UNAVAILABLE = "E_UNAVAILABLE"
@@ -533,6 +534,12 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "flow's current return type",
         "check `outcome.committed`, which is final, and query the services for their state",
         is_missing=True,
+    ),
+    ErrorCode.KEY_USED: CatalogueEntry(
+        "a batch has not started this child, because another transaction had its key; the code "
+        "appears only in the batch's counts",
+        "see `raytx show KEY` for that transaction; new work needs a key of its own, such as one "
+        "with its date",
     ),
     ErrorCode.KEY_ABORTED: CatalogueEntry(
         "a `tx.start` or `client.start` started nothing, because its key belongs to a transaction "

@@ -26,6 +26,8 @@ LOCK_KEYS_MAX = 10_000
 LOCK_ROW_BYTES_MAX = 4 * 1024 * 1024
 # The maximum number of keys in one call of `Turns.take`.
 TURN_KEYS_MAX = 1_000
+# How many keys of aborted children a `BatchResult` lists.
+ABORTED_KEYS_MAX = 1_000
 # The limit on what one flow holds at one service, which reads the whole hold for each part.
 HOLD_BYTES_MAX = 64 * 1024 * 1024
 # The services store a transaction's votes if they are too large to travel with its decision.

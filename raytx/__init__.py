@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from raytx.orchestrator.application.app import App
     from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
     from raytx.orchestrator.application.schedule import Schedule
+    from raytx.orchestrator.definitions.batch import BatchProgress, BatchResult
     from raytx.orchestrator.definitions.event import Event, ReceivedEvent
     from raytx.orchestrator.definitions.flow import Flow
     from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
@@ -60,6 +61,8 @@ __all__ = [
     "AbortReason",
     "AnswerHandle",
     "App",
+    "BatchProgress",
+    "BatchResult",
     "Call",
     "Change",
     "Changes",
@@ -156,6 +159,7 @@ _NAMES_BY_MODULE = {
     "raytx.orchestrator.application.app": ("App",),
     "raytx.orchestrator.application.participant": ("LedgerRow", "ServiceAudit"),
     "raytx.orchestrator.application.schedule": ("Schedule",),
+    "raytx.orchestrator.definitions.batch": ("BatchProgress", "BatchResult"),
     "raytx.orchestrator.definitions.event": ("Event", "ReceivedEvent"),
     "raytx.orchestrator.definitions.flow": ("Flow",),
     "raytx.orchestrator.definitions.saga": (

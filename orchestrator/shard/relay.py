@@ -18,6 +18,7 @@ import msgspec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import MakePort, shard_actor
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.identities import child_identity
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.orchestrator.wire.messages import (
@@ -94,10 +95,15 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
 
     async def submit(self, request: SubmitRequest) -> OutcomeMessage:
         """Submit a transaction under a new request number, and return the shard's answer."""
-        number = next(self._counter)
-        self._futures[number] = asyncio.get_running_loop().create_future()
-        self._route([msgspec.structs.replace(request, number=number)])
-        return await self._futures[number]
+        (answer,) = await self.submit_all([request])
+        return answer
+
+    async def submit_all(self, requests: Sequence[SubmitRequest]) -> list[OutcomeMessage]:
+        numbered = [msgspec.structs.replace(one, number=next(self._counter)) for one in requests]
+        futures = {one.number: asyncio.get_running_loop().create_future() for one in numbered}
+        self._futures |= futures
+        self._route(numbered)
+        return [await future for future in futures.values()]
 
     def deliver(self, results: Sequence[OutcomeMessage]) -> None:
         replies = []
@@ -156,9 +162,16 @@ def _request_of(number: int, command: Command) -> RelayedRequest:
     step = decode_send(command.request)
     parent = Parent(command.transaction, command.step, command.traceparent)
     if isinstance(step, StartStep):
-        identity = child_identity(parent.transaction, command.identity or parent.transaction, step)
+        own_identity = command.identity or parent.transaction
+        # The key of `then` may contain the id of the batch's parent, which a restore changes.
+        named = msgspec.structs.replace(step, key="") if step.ends_batch else step
         is_cancelled = step.saga == command.cancelled_series
-        parent = msgspec.structs.replace(parent, identity=identity, is_cancelled=is_cancelled)
+        parent = msgspec.structs.replace(
+            parent,
+            identity=child_identity(parent.transaction, own_identity, named),
+            is_cancelled=is_cancelled,
+            parent_identity=own_identity if step.saga == BATCH_FLOW else "",
+        )
         return SubmitRequest(
             number,
             step.key,

@@ -3,15 +3,18 @@
 # ruff: noqa: S608 - statements are made of constants and the names of tables
 
 import zlib
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.orchestrator.storage.log_rows import (
     decode_record,
     encode_record,
     is_whole,
+    load_begun,
     other_sequences,
 )
 from raytx.orchestrator.storage.tables import (
@@ -22,7 +25,10 @@ from raytx.orchestrator.storage.tables import (
     Rows,
     Sql,
 )
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.erasure import ERASED, ERASED_TEXT, erased
+from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.records import Decided
 
 # SQL statements, each with the values for which it runs.
 Rewrites = dict[str, Rows]
@@ -31,6 +37,10 @@ _RECORD: Final = "UPDATE records SET crc = ?, data = ? WHERE sequence = ?"
 _ACT: Final = "UPDATE acts SET crc = ?, data = ? WHERE number = ?"
 _SUMMARY: Final = "UPDATE transactions SET business_key = '', message = ? WHERE txn = ?"
 _LABELS: Final = "DELETE FROM raytx_labels WHERE txn = ?"
+_DECISIONS: Final = (
+    "SELECT r.sequence, r.crc, r.data FROM transactions t "
+    "JOIN records r ON r.sequence = t.decided_sequence WHERE t.txn IN"
+)
 
 
 class ErasableTables(Protocol):
@@ -69,6 +79,17 @@ def log_rewrites(sql: Sql, transaction: str) -> Rewrites | None:
         _SUMMARY: [(message and ERASED_TEXT, transaction)],
         _LABELS: [(transaction,)],
     }
+
+
+def batch_rewrites(sql: Sql, transactions: Collection[str]) -> Rewrites:
+    """Return the statements that erase the copies of these batches in their parents' decisions."""
+    steps: defaultdict[str, set[str]] = defaultdict(set)
+    for begun in load_begun(sql, list(transactions)):
+        origin = begun.origin if begun.saga == BATCH_FLOW else None
+        if isinstance(origin, Parent) and origin.transaction not in transactions:
+            steps[origin.transaction].add(origin.step)
+    rows = [row for row in sql.rows_in(_DECISIONS, list(steps)) if is_whole(*row)]
+    return {_RECORD: [_without_requests(row, steps) for row in rows]}
 
 
 def erase_ledger_rows(
@@ -110,6 +131,18 @@ def _erased_record(row: Columns) -> Columns:
     number, _, data = row
     envelope = decode_record(data)
     return (*encode_record(number, envelope.at_ms, erased(envelope.record))[1:], number)
+
+
+def _without_requests(row: Columns, steps: Mapping[str, set[str]]) -> Columns:
+    number, _, data = row
+    envelope = decode_record(data)
+    decided = envelope.record
+    assert isinstance(decided, Decided)
+    assert decided.flow is not None
+    names = steps[decided.transaction]
+    performs = [erased(one) if one.name in names else one for one in decided.flow.performs]
+    record = replace(decided, flow=replace(decided.flow, performs=performs))
+    return (*encode_record(number, envelope.at_ms, record)[1:], number)
 
 
 def _row_crc(content: Sequence[Any]) -> int:

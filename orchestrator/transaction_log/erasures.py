@@ -8,7 +8,12 @@ how much of that work is done, so that a restarted log continues it.
 from collections.abc import Collection
 from typing import Final, NamedTuple, cast
 
-from raytx.orchestrator.storage.erasure import ErasableTables, Rewrites, log_rewrites
+from raytx.orchestrator.storage.erasure import (
+    ErasableTables,
+    Rewrites,
+    batch_rewrites,
+    log_rewrites,
+)
 from raytx.orchestrator.storage.log_rows import stored_act, with_open_parent
 from raytx.orchestrator.storage.tables import LogTables
 from raytx.orchestrator.transaction_log.append import act_row
@@ -84,6 +89,8 @@ class Erasures:
                     for statement, rows in rewrites.items():
                         statements.setdefault(statement, []).extend(rows)
             statuses.append(status)
+        for statement, rows in batch_rewrites(sql, done).items():
+            statements.setdefault(statement, []).extend(rows)
         self.tables.rewrite(statements, meta)
         return statuses, last_act
 

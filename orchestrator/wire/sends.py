@@ -18,6 +18,8 @@ class StartStep(Wire, frozen=True, tag="start"):
     at_ms: int = 0
     # How many earlier starts of the same flow have this key.
     earlier_starts: int = 0
+    # Whether a batch starts its `then` with this step.
+    ends_batch: bool = False
 
 
 class SignalStep(Wire, frozen=True, tag="signal"):

@@ -15,6 +15,7 @@ import typer
 from msgspec.structs import replace
 from rich.text import Text
 
+from raytx.admin.action_results import ActionStatus
 from raytx.admin.deployed import deployed_names, existing, open_log
 from raytx.admin.number_text import plural
 from raytx.admin.operator import TIMEOUT_S, ActionResult, Operator, Selection, with_defaults
@@ -132,6 +133,9 @@ def cancel(
     not_served: Annotated[
         bool, typer.Option("--not-served", help="The provider lacks the awaited perform_ step.")
     ] = False,
+    batch: Annotated[
+        bool, typer.Option("--batch", help="Cancel all open children of the batch with this key.")
+    ] = False,
     acting: Acting,
     as_json: Json = False,
 ) -> None:
@@ -144,8 +148,15 @@ def cancel(
     Example: raytx cancel --flow place_order --older-than 10s --dry-run
     """
     selection = selection_of(ids, filters, limit)
-    options = {"reason": reason, "series": series, "not_served": not_served}
+    options = {"reason": reason, "series": series, "not_served": not_served, "batch": batch}
     results = _act_on("cancel", selection, acting, dry_run=dry_run, yes=yes, **options)
+    if batch and not (as_json or dry_run):
+        # A batch may have 100,000 children, so list only those that need a look.
+        others = [result for result in results if result.done != ActionStatus.DONE]
+        typer.echo(f"cancelled {len(results) - len(others):,} of {len(results):,} open children")
+        if not others:
+            return
+        results = others
     _exit_with(results, as_json=as_json)
 
 

@@ -81,7 +81,7 @@ async def _unless_too_late(request: Awaitable[T]) -> T | None:
 
 
 def is_open_with_pivot(place: Place, transaction: str) -> bool:
-    with _reading(place) as log:
+    with reading(place) as log:
         stored = log.stored(transaction)
     if stored is None or stored.flow is None or stored.decided is not None:
         return False
@@ -115,12 +115,12 @@ def successors(place: Place, transaction: str) -> list[str] | None:
 
 
 def newest_attempt(place: Place, transaction: str) -> str:
-    with _reading(place) as log:
+    with reading(place) as log:
         return log.newest(transaction)
 
 
 @contextmanager
-def _reading(place: Place) -> Iterator[LogReader]:
+def reading(place: Place) -> Iterator[LogReader]:
     try:
         with FORK_GATE, closing(LogReader(place.read_log())) as log:
             yield log
@@ -129,7 +129,7 @@ def _reading(place: Place) -> Iterator[LogReader]:
 
 
 def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
-    with _reading(place) as log:
+    with reading(place) as log:
         stored = log.by_key(key) if key else log.stored(transaction)
         spent = log.spent(key) if key and stored is None else None
     if spent is not None:

@@ -19,6 +19,7 @@ from raytx.console.security import NAME_DEFAULT, RequestRefused, checked_name
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.values.json_documents import parse_json
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.ids import is_id
 
 # The maximum number of transactions in one action.
@@ -46,9 +47,13 @@ class ConsoleAction(NamedTuple):
     is_for_pivot: bool = False
     # The JSON of that step's result.
     result: str = ""
+    # Whether this cancel concerns the open children of a batch.
+    is_for_batch: bool = False
 
     @property
     def target(self) -> str:
+        if self.is_for_batch:
+            return f"the open children of batch {self.transactions[0]}"
         if self.name == "resolve" and self.step:
             return f"step {self.step} of {self.transactions[0]}"
         if self.name in _PAUSES:
@@ -65,12 +70,14 @@ class ConsoleAction(NamedTuple):
             return {"transaction": self.transactions[0], "step": step, **recorded, **found}
         if self.name in _PAUSES:
             return {"flow": self.flow or None, "service": self.service or None, **recorded}
-        finding: dict[str, Any] = {}
+        finding: dict[str, Any] = {"batch": True} if self.is_for_batch else {}
         if self.served is not None:
             finding = {"served": self.served} if self.name == "retry" else {"not_served": True}
         return {"transactions": list(self.transactions), **recorded, **finding}
 
     def applies_to(self, one: TransactionSummary | None) -> bool:
+        if one is not None and self.is_for_batch:
+            return one.saga == BATCH_FLOW
         if one is not None and self.is_for_pivot:
             return one.state == "preparing"
         if one is None or one.state not in ACTION_STATES[self.name]:
@@ -240,6 +247,8 @@ def _action_on(
         raise invalid_input(f"{name}: select at most {most} transactions at a time")
     if not all(map(is_id, transactions)):
         raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
+    if fields.get("batch") and len(transactions) == 1 and name == "cancel":
+        return ConsoleAction(name, transactions, is_for_batch=True)
     if fields.get("pivot") and len(transactions) == 1 and name != "retry":
         served = () if name == "cancel" and fields.get("not_served") else None
         action = ConsoleAction(name, transactions, step, served=served)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.turns import Hurrying
 from raytx.orchestrator.core.core_call import CoreCall
+from raytx.orchestrator.core.load.pacing import Pacer
 from raytx.orchestrator.core.policy import after_decision, bugs, deadlines
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.not_yet import (
@@ -35,13 +36,13 @@ class Attempts:
     """Records the result of an attempt that did not finish its step."""
 
     def __init__(
-        self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions
+        self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions, pacer: Pacer
     ) -> None:
         self._call = call
         self._delivery = delivery
         self._open = open_transactions
         self._service_limits = delivery.service_limits
-        self.hurrying = Hurrying(call, delivery, open_transactions)
+        self.hurrying = Hurrying(call, delivery, open_transactions, pacer)
 
     def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         progress.note_transient(is_rejected=reply.is_set_aside)

@@ -60,7 +60,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         # The flow has abandoned this step.
         return _identified(_release(inquiry, txn.epoch), txn.begun)
     is_queued = views.waits_for_lock(txn) or any(map(_is_queued, txn.steps.values()))
-    if views.is_waiting(txn) or is_queued or txn.run_state is RunState.PARKED:
+    if views.is_waiting(txn) or is_queued or txn.is_paced or txn.run_state is RunState.PARKED:
         return Command(txn.id, inquiry.step, Kind.PREPARE, attempt=0, epoch=txn.epoch, operation="")
     return None
 

@@ -12,6 +12,7 @@ from typing import cast
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.flows.progress import UNLOGGED, StagedStep
+from raytx.orchestrator.core.load.pacing import Pacer
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
@@ -30,6 +31,7 @@ class Hurrying:
     _call: CoreCall
     _delivery: Delivery
     _open: OpenTransactions
+    _pacer: Pacer
 
     def note_waiter(self, waiter: Transaction, progress: StepProgress, holder: str) -> None:
         has_caller = not progress.is_unattended
@@ -48,6 +50,7 @@ class Hurrying:
         for progress in list(txn.steps.values()):
             if _may_be_queued(txn, progress):
                 self._delivery.repeat(txn, progress)
+        self._pacer.release(txn)
 
 
 def is_turn_over(txn: Transaction, turn: StepProgress) -> bool:

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.commit.prepares import Prepares
 from raytx.orchestrator.core.commit.votes import Votes
 from raytx.orchestrator.core.core_call import CoreCall
+from raytx.orchestrator.core.load.pacing import Pacer
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.locks.locking_steps import Executions
 from raytx.orchestrator.core.locks.locking_votes import LockingVotes
@@ -66,7 +67,8 @@ class TwoPhaseCommit:
         self.receipts = receipts
         shared = call, delivery, open_transactions
         self.executions = Executions(*shared, serializable)
-        self.attempts = Attempts(*shared)
+        self.pacer = Pacer(*shared)
+        self.attempts = Attempts(*shared, self.pacer)
         self.parking = Parking(*shared, self.attempts, self.executions)
         self.trials = Trials(*shared, self.parking, quarantine_after)
         self.held_keys = HeldKeys(*shared, self.executions, self.on_reply)
@@ -121,7 +123,7 @@ class TwoPhaseCommit:
         if txn.cancelled:
             self.decisions.decide_cancelled(txn)
         elif not is_early:
-            txn.driver.start(txn)
+            self.pacer.start(txn)
         elif txn.is_undecided and _has_delayed_prepare(txn):
             # The prepare of a locking step has waited for Begun, and is now asked for again.
             txn.driver.proceed(txn)
@@ -166,6 +168,7 @@ class TwoPhaseCommit:
     def on_due(self, txn: Transaction) -> None:
         """Handle whichever is due: a transaction's deadline, step retries, or delayed outcome."""
         now_ms = self.call.now_ms
+        self.pacer.release(txn)
         if txn.driver.due_ms(txn) <= now_ms:
             txn.driver.on_due(txn)
         # Once a decision is proposed, the deadline no longer applies.

@@ -18,6 +18,8 @@ SERVICE_PARTS = 2
 OPERATION_PARTS = 4
 # A saga may have this many children or ticks even if a backlog has filled their bulkheads.
 STARTED_PARTS = 64
+# Transactions that are being paced are in no bulkhead yet, so they get a limit of their own.
+PACED_PARTS = 8
 
 
 class Capacity:
@@ -110,6 +112,9 @@ class Capacity:
             return Overload("", f"{count} transactions of {saga} are parked or waiting on NotYet")
         if not has_caller and len(self._open.started.get(saga, ())) < self._share:
             return None
+        paced = 0 if has_caller else sum(map(len, self._open.paced.values()))
+        if paced > self._open_max // PACED_PARTS:
+            return Overload("", f"{paced} transactions without a caller are waiting to begin")
         operations = self.needs.get(saga, NO_NEEDS).operations
         return self._limits.find_overload(
             operations,

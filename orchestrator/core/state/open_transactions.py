@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
@@ -32,6 +34,7 @@ class OpenTransactions:
         parents: ids of the parents that wait, by saga.
         unattended: ids of the transactions that have no caller and take a whole slot.
         started: ids of the transactions that a schedule or a flow has started, by saga.
+        paced: the transactions that `Pacer` holds back, by saga. Some may have gone on already.
         on_slot_update: called with the id of a transaction that may have ceased to be idle.
         parent_count: the number of those parents.
         reserved: how many slots those parents have reserved; the length includes these slots.
@@ -46,6 +49,7 @@ class OpenTransactions:
         self.parents: dict[str, set[str]] = {}
         self.unattended: set[str] = set()
         self.started: dict[str, set[str]] = {}
+        self.paced: dict[str, deque[Transaction]] = {}
         self.on_slot_update: Callable[[str], None] = lambda _: None
         self.parent_count = 0
         self.reserved = 0
@@ -145,7 +149,9 @@ class OpenTransactions:
 
 def _waits_to_send(txn: Transaction) -> bool:
     """Whether a start or signal of the transaction is held up, and no other step is under way."""
-    if txn.decided is None or not (txn.waits or txn.may_be_parked):
+    if txn.decided is None:
+        return bool(txn.waits) and txn.begun.saga == BATCH_FLOW
+    if not (txn.waits or txn.may_be_parked):
         return False
     left = [progress for progress in txn.steps.values() if progress.phase is not Phase.DONE]
     others = [progress for progress in left if progress.step.service != OWN_SERVICE]

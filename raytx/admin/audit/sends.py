@@ -7,6 +7,7 @@ a link are purged separately, so either may be missing once it is older than the
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 
+from raytx.orchestrator.wire.batches import BATCH_FLOW, BATCH_SERVICE
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import (
@@ -106,6 +107,8 @@ def _wrong_parent(origin: Parent, transaction: str, find: FindTransaction, oldes
     parent = find(origin.transaction)
     if parent is None:
         return "" if origin.transaction < oldest else "is not in the log"
+    if origin.step == BATCH_SERVICE:
+        return "" if parent.begun.saga == BATCH_FLOW else "is no batch"
     if parent.flow is None or parent.decided is None or parent.decided.decision is Decision.ABORT:
         return "has not committed"
     targets = [sent.target for sent in parent.flow.sent if sent.step == origin.step]

@@ -6,23 +6,18 @@ import shlex
 import shutil
 import signal
 from decimal import Decimal
-from html import unescape
-from urllib.parse import urlencode
 
 import pytest
 from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
+from integration.console_buttons import console_buttons
 from integration.payouts_app import CONFIRMED, BankFolder, Paid, Payout
 from integration.shop import running
 from polling import WAIT_S, until
 from raytx import DefiniteError, Operator, TransactionQuery, connect
 from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
-from raytx.console.connection import ConnectionState, ConsoleConnection
-from raytx.console.queries import Queries
-from raytx.console.security import Access
-from raytx.console.site import build_site
 from raytx.serve import create_app
 from signals import send_signal
 
@@ -207,31 +202,8 @@ def test_a_cancel_over_http_names_the_step(office):
 
 @pytest.fixture
 def press(office):
-    """Follow a button of a transaction's page in the console, and send the form behind it."""
-    place = office.client.deployment.place
-    connection = ConsoleConnection(place)
-    connection.start()
-    until(lambda: connection.status.state, ConnectionState.ATTACHED)
-    site = build_site(Queries(place, APP), connection, Access())
-
-    def press(transaction, button, **filled):
-        shown = until(
-            lambda: re.search(
-                f'href="([^"]*)">{button}', browser.get(f"/transactions/{transaction}").text
-            )
-        )
-        page = browser.get(unescape(shown[1])).text
-        form = page[page.rindex('action="/acts"') :]
-        hidden = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form)
-        assert all(f'name="{name}"' in form for name in filled)
-        fields = {name: unescape(value) for name, value in hidden} | filled
-        headers = {"content-type": "application/x-www-form-urlencoded"}
-        body = urlencode({"reason": "asked the bank", **fields})
-        return browser.post("/acts", content=body, headers=headers)
-
-    with TestClient(site, base_url="http://127.0.0.1:8300") as browser:
+    with console_buttons(office.client.deployment.place, APP) as press:
         yield press
-    connection.close()
 
 
 def test_the_console_takes_a_result(office, press):

@@ -29,6 +29,7 @@ from raytx.orchestrator.wire.records import (
 from raytx.orchestrator.wire.replacements import plain_name
 from raytx.testing.outside import row_of
 from raytx.testing.simulation.checks.amounts import wrong_amounts
+from raytx.testing.simulation.checks.batches import wrong_batches
 from raytx.testing.simulation.checks.bystanders import lost_work
 from raytx.testing.simulation.checks.isolation import anomalies, differences_from_serial_run
 from raytx.testing.simulation.checks.starts import broken_history, missing_ticks, repeated_effects
@@ -250,6 +251,8 @@ def _starts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
     records = [stored.record for stored in cluster.stores.whole_log()]
     yield from broken_history(cluster.ended | log.transactions, oldest_id(log.watermark_ms))
     yield from repeated_effects(records)
+    if len(records) == log.meta["last_record"]:
+        yield from wrong_batches(records, cluster.ended | log.transactions)
     # A release that lacks a schedule makes the log forget that schedule's ticks.
     if len(records) == log.meta["last_record"] and not cluster.options.bad_release:
         for schedule in cluster.horizon.schedules:

@@ -8,6 +8,7 @@ from functools import partial
 
 from raytx.admin.audit.sends import broken_links
 from raytx.orchestrator.application.schedule import Schedule
+from raytx.orchestrator.wire.batches import BATCH_SERVICE
 from raytx.orchestrator.wire.messages import Parent, Tick
 from raytx.orchestrator.wire.records import (
     Begun,
@@ -37,7 +38,9 @@ def repeated_effects(records: Sequence[Record]) -> Iterator[str]:
                 yield f"{record.transaction} repeats a tick of {origin.schedule}, or comes too late"
             ticks_ms[origin.schedule] = origin.at_ms
         elif isinstance(origin, Parent):
-            effects[origin.transaction, origin.step] += 1
+            # A batch starts each of its children with the same step.
+            key = record.key if isinstance(record, Begun) and origin.step == BATCH_SERVICE else ""
+            effects[origin.transaction, origin.step + key] += 1
         if isinstance(record, Begun):
             starts_ms[record.transaction] = record.start_ms
         elif isinstance(record, Decided):

@@ -12,6 +12,7 @@ from raytx.deploy.reloads.handover import LEASE_MS, SHARD_S_MAX, Handover
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error
 from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.place import Definitions
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.runs import of_reload
 from raytx.testing.simulation.clusters.cluster import RESTART_MS, SimulatedCluster
@@ -208,6 +209,9 @@ def follow(cluster: SimulatedCluster) -> None:
 
 def _is_broken_by(defect: str, stored: StoredTransaction) -> bool:
     if not defect or not stored.begun.is_flow or stored.flow is None:
+        return False
+    if stored.begun.saga == BATCH_FLOW:
+        # No release of the app lacks or changes this flow.
         return False
     if defect == "missing":
         return True

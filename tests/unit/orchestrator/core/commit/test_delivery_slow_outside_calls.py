@@ -10,6 +10,7 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.core.load import pacing
 from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
 from raytx.orchestrator.retry import BUDGET_TOKENS_MAX, RetryPolicy
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
@@ -310,6 +311,12 @@ def admitted(shard: Shard, name: str, count: int, status: Status | None, **more:
     return len(shard.sent) - before
 
 
+@pytest.fixture
+def unpaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pacing, "PACE_FIRST", pacing.PACE_MAX)
+
+
+@pytest.mark.usefixtures("unpaced")
 @pytest.mark.parametrize("origin", [Parent("parent", "start"), Tick("daily", 1)])
 @pytest.mark.parametrize("status", [Status.WORKING, None], ids=["slow provider", "slow service"])
 @pytest.mark.parametrize("orders_first", [False, True])
@@ -324,6 +331,7 @@ def test_orders_and_work_without_a_caller_leave_room_for_each_other(
         assert admitted(shard, "call", OPEN_MAX, status, **more) == room
 
 
+@pytest.mark.usefixtures("unpaced")
 def test_work_without_a_caller_takes_at_most_half_of_the_shard() -> None:
     shard = Shard()
     origin = Parent("parent", "start")

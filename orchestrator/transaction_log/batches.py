@@ -1,0 +1,154 @@
+"""Reads how far a batch has come, from its own records and from those of its children."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raytx.orchestrator.core.flows.progress import answers_of
+from raytx.orchestrator.definitions.batch import Batch, BatchProgress, Findings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.wire.batches import (
+    BATCH_FLOW,
+    CHECK,
+    LEFT_OUT,
+    START,
+    START_REST,
+    batch_key,
+)
+from raytx.orchestrator.wire.erasure import ERASED
+from raytx.orchestrator.wire.records import Decision, StoredTransaction
+
+_KEYS_AT_ONCE: Final = 5_000
+
+
+@dataclass(frozen=True)
+class LoggedBatch:
+    """What a batch's own records say about its children, which are known by their positions.
+
+    Attributes:
+        outcomes: those that the batch has counted.
+        submitted: those whose keys belong to the batch, because it has begun to start them.
+        started: those among them whose start the batch has confirmed.
+    """
+
+    stored: StoredTransaction
+    batch: Batch
+    outcomes: dict[int, str]
+    submitted: set[int]
+    started: set[int]
+
+    @classmethod
+    def of(cls, stored: StoredTransaction) -> LoggedBatch:
+        logged = cls(stored, Batch.decode(stored.begun.input), {}, set(), set())
+        answers = answers_of(stored)
+        stages = stored.flow.stages if stored.flow else ()
+        chunks = logged.batch.chunks()
+        chunk = range(0)
+        for step in (step for stage in stages for step in stage.steps):
+            answer = answers.get(step.name)
+            if answer is None or answer.code:
+                continue
+            found: Findings = codec_of(Findings).decode(answer.result)
+            logged.outcomes.update(found.outcomes())
+            if step.operation == CHECK:
+                chunk = next(chunks)
+                logged.submitted.update(chunk)
+            elif step.operation == START:
+                logged.started.update(set(chunk).difference(found.by_code.get(LEFT_OUT, ())))
+            elif step.operation == START_REST:
+                logged.started.update(logged.submitted)
+        return logged
+
+    @property
+    def uncounted(self) -> list[int]:
+        return [one for one in range(len(self.batch.keys)) if one not in self.outcomes]
+
+    @property
+    def is_cancelled(self) -> bool:
+        decided = self.stored.decided
+        return decided is not None and decided.decision is Decision.ABORT
+
+
+@dataclass(frozen=True)
+class BatchChildren:
+    """A batch's children as the log has them now.
+
+    Attributes:
+        open: those that have begun, and have not ended.
+        unstarted: the keys of those that have yet to begin.
+    """
+
+    logged: LoggedBatch
+    outcomes: dict[int, str]
+    open: list[TransactionSummary]
+    unstarted: list[str]
+
+    @classmethod
+    def read(cls, log: LogReader, stored: StoredTransaction) -> BatchChildren:
+        logged = LoggedBatch.of(stored)
+        state = cls(logged, dict(logged.outcomes), [], [])
+        uncounted = logged.uncounted
+        for first in range(0, len(uncounted), _KEYS_AT_ONCE):
+            state._look_up(log, uncounted[first : first + _KEYS_AT_ONCE])
+        return state
+
+    def progress(self) -> BatchProgress:
+        batch = self.logged.batch
+        return BatchProgress(
+            total=len(batch.keys),
+            open=len(self.open) + len(self.unstarted),
+            parked=sum(child.parked for child in self.open),
+            **batch.counts(self.outcomes),
+        )
+
+    def _look_up(self, log: LogReader, positions: list[int]) -> None:
+        keys = {self.logged.batch.keys[position]: position for position in positions}
+        bound = log.bound_to([*keys])
+        summaries = log.summaries([*bound.values()])
+        spent = log.spent_keys([key for key in keys if key not in bound])
+        for key, position in keys.items():
+            child = summaries.get(bound.get(key, ""))
+            if child is None and key not in spent:
+                self._note_unstarted(key, position)
+            elif position not in self.logged.submitted:
+                # A key that was only cancelled has no flow.
+                is_cancelled = child is not None and not child.saga
+                self.outcomes[position] = (
+                    ErrorCode.CANCELLED if is_cancelled else ErrorCode.KEY_USED
+                )
+            elif child is None:
+                self.outcomes[position] = spent[key].code
+            elif child.ended_ms or (child.decided_ms and child.sleeping):
+                self.outcomes[position] = child.code
+            else:
+                self.open.append(child)
+
+    def _note_unstarted(self, key: str, position: int) -> None:
+        if self.logged.is_cancelled:
+            self.outcomes[position] = ErrorCode.CANCELLED
+        else:
+            self.unstarted.append(key)
+
+
+def is_readable_batch(stored: StoredTransaction) -> bool:
+    return stored.begun.saga == BATCH_FLOW and stored.begun.input != ERASED
+
+
+def find_batch(log: LogReader, key: str) -> StoredTransaction:
+    """Return the transaction of the batch that `Tx.start_all` has started with this key.
+
+    Raises:
+        DefiniteError: E_UNKNOWN; E_KEY_SPENT if the batch has expired.
+    """
+    stored = log.by_key(batch_key(key))
+    if stored is not None and is_readable_batch(stored):
+        return stored
+    if stored is None and log.spent(batch_key(key)):
+        raise DefiniteError(ErrorCode.KEY_SPENT, f"the batch {key!r} has ended, and has expired")
+    is_erased = stored is not None and stored.begun.saga == BATCH_FLOW
+    problem = f"the batch {key!r} has been erased" if is_erased else f"no batch has the key {key!r}"
+    raise DefiniteError(ErrorCode.UNKNOWN, problem)
