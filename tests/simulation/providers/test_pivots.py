@@ -11,6 +11,7 @@ from raytx import (
     Abort,
     App,
     Call,
+    DefiniteError,
     Event,
     Flow,
     Refused,
@@ -22,7 +23,7 @@ from raytx import (
     Tx,
     WaitTimeout,
 )
-from raytx.testing import FinalState, Simulator, Workload, given, provider_books, sweep
+from raytx.testing import FinalState, Simulator, Workload, given, provider_books, sweep, with_fakes
 
 DAY = timedelta(days=1)
 SOON = timedelta(seconds=20)
@@ -256,6 +257,36 @@ def test_a_misuse_fails_before_anything_is_sent(run: Callable, problem: str) -> 
     with pytest.raises(AssertionError, match=f"(?s)ABORTED E_FLOW_FAILED.*{problem}"):
         paying(run).expect("COMMITTED")
     assert paying(run).run().captured("bank") == 0
+
+
+class BankInState(Service):
+    name = "bank"
+
+    def perform_pay(self, state: State, cents: int) -> str | Refused:
+        if cents > 500:
+            return Refused("OVER_LIMIT")
+        state["paid"] = state.get("paid", 0) + cents
+        return "po_1"
+
+    def perform_mail(self, state: State, text: str) -> None: ...
+
+
+@pytest.mark.parametrize(("cents", "outcome"), [(300, "COMMITTED"), (600, "ABORTED")])
+def test_a_fake_with_state_can_replace_the_provider(cents: int, outcome: str) -> None:
+    faked = with_fakes(app_of(pay_and_book), BankInState())
+    ended = given(faked).submitted("pay_out", Payout(cents=cents)).expect(outcome)
+    assert ended.stored("bank").get("paid") == ended.stored("books").get("debited")
+
+
+def test_a_provider_without_a_rollback_is_pointed_to_this_step() -> None:
+    class Transfers(Service):
+        name = "transfers"
+        commit_pay = rollback_pay = None
+
+        async def prepare_pay(self, call: Call, cents: int) -> None: ...
+
+    with pytest.raises(DefiniteError, match="`perform_pay` instead"):
+        app_of(pay_and_book, Transfers())
 
 
 def swept(run: Callable):
