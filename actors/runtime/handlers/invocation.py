@@ -23,6 +23,7 @@ from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.pivots import is_pivot, pivot_method
 
 RETURN_REFUSED: Final = "a handler refuses with `return Refused(code)`, and cannot raise"
 _NO_RESULTS: Final = (Refused, NotYet)
@@ -173,6 +174,10 @@ def run_handler(
     return result, encoded, decoded
 
 
+def _name_of(operation: Operation) -> str:
+    return pivot_method(operation.name) if is_pivot(operation.name) else operation.name
+
+
 def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
     """Encode a result. Return the bytes and, for a prepare, the decoded result for the commit."""
     if type(result) is RefusedRequest:
@@ -185,9 +190,9 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
         # A result that cannot be decoded could never be committed.
         raise RefusedRequest(
             ErrorCode.SERVICE_DEFINITION,
-            clipped(f"{operation.name} returned a result that cannot be stored: {error}"),
+            clipped(f"{_name_of(operation)} returned a result that cannot be stored: {error}"),
         ) from None
     if len(encoded) > RESULT_BYTES_MAX:
-        message = f"{operation.name} returned {len(encoded)} bytes; the limit is {RESULT_BYTES_MAX}"
-        raise RefusedRequest(ErrorCode.TOO_LARGE, message)
+        problem = f"returned {len(encoded)} bytes; the limit is {RESULT_BYTES_MAX}"
+        raise RefusedRequest(ErrorCode.TOO_LARGE, f"{_name_of(operation)} {problem}")
     return encoded, decoded
