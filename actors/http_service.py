@@ -72,8 +72,8 @@ class HttpService(Service):
         operations: the operations that the service prepares, commits and rolls back. Map each
             operation's name to its (request, result) models. If you give only a list of names,
             requests and results are plain JSON objects.
-        after_commit: the operations that the service performs after the commit, in the same form as
-            `operations`.
+        after_commit: the operations that are never undone, in the same form as `operations`. A
+            flow awaits them, or has them performed after its commit.
         secret: the key that signs the requests: `whsec_` followed by at least 24 random bytes in
             base64. The default is the environment variable RAYTX_NAME_SECRET, where NAME is the
             service's name in capitals. If neither is set, requests are not signed. Separate two

@@ -456,14 +456,15 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         field="after",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
-        "`raytx resolve` applies only to a parked step, or to a transaction whose outcome is in "
-        "doubt after a restore or failover",
+        "`raytx resolve` applies only to a parked step, to a flow that is stuck at or after an "
+        "awaited `perform_` step, or to a transaction whose outcome is in doubt after a restore or "
+        "failover",
         "after a restore or failover, follow `raytx reconcile`; otherwise wait, or use `raytx "
         "retry` or `raytx cancel`",
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
         "a cancel or an event came after the transaction was decided, or an event came after the "
-        "flow's wait for it had timed out",
+        "flow's wait for it had timed out, or a cancel came after an awaited `perform_` step",
         "see `raytx show` for the transaction's outcome",
         parked_remedy=_REFUSED_SEND,
     ),
@@ -486,7 +487,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "a flow's function raised an unexpected exception or broke a rule",
         "fix the line that the message names, and deploy the fix",
         parked_remedy="fix the flow's function and deploy it, or run `raytx cancel ID`; its "
-        "holds stay until then",
+        "holds stay until then. After a step that cannot be undone, follow `raytx show ID` instead",
     ),
     ErrorCode.REPLAY: CatalogueEntry(
         "on replay, a flow asked for steps that differ from those in the log",
@@ -499,6 +500,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "an event did not arrive in time",
         "catch `WaitTimeout` in the flow, or wait longer",
         aborted_remedy="redrive it or submit with a new key, if the work should still happen",
+        parked_remedy="the flow has made a call that cannot be undone: send the late event, or "
+        "deploy a flow that catches `WaitTimeout`",
     ),
     ErrorCode.SCHEDULE_HELD: CatalogueEntry(
         "a schedule has stopped because the clock may be wrong. The schedule has missed more than "

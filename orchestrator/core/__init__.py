@@ -78,6 +78,7 @@ them, it makes a named call that returns at once, or takes the ordinary branch.
 | Parking, and operators' retries | `txn.trouble` | `commit/parking`, `recovery/operator_actions` |
 | Subflows | `txn.subflows` | `flows/subflow_steps`, `flows/children` |
 | A restore or failover of the log | `txn.lost_run` | `recovery/lost_commits`, `lost_flows` |
+| Calls that cannot be undone (*pivots*) | `txn.pivots` | `policy/pivots`, `recovery/lost_pivots` |
 | Failed steps that a flow catches | `txn.flow` | `flows/abandoned_steps`, `unanswered_steps` |
 | Direct steps, after-commit steps | `txn.steps` | `commit/direct_order`, `commit/performs` |
 

@@ -127,4 +127,10 @@ async def pay_rent(tx: Tx, payout: Payout) -> None:
     tx.start(pay_rent, payout, key=f"after/{tx.transaction}")
 
 
-app = App(flows=[pay_out, pay_over_http, pay_and_confirm, pay_rent])
+@Flow.define(services=[bank], events=[CONFIRMED])
+async def confirm_and_pay(tx: Tx, payout: Payout) -> None:
+    name = "pay" if await tx.wait(CONFIRMED) else "compensate"
+    await tx.step(bank.perform_pay, payout, name=name)
+
+
+app = App(flows=[pay_out, pay_over_http, pay_and_confirm, confirm_and_pay, pay_rent])

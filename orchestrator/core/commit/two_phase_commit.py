@@ -63,6 +63,7 @@ class TwoPhaseCommit:
     ) -> None:
         self.call = call
         self.delivery = delivery
+        self.open = open_transactions
         self.service_limits = delivery.service_limits
         self.receipts = receipts
         shared = call, delivery, open_transactions

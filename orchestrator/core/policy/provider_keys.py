@@ -43,6 +43,8 @@ def first_call_ms(command: Command, asked_ms: int, note: CallNote | None) -> int
 
     `asked_ms` is when the ledger noted an earlier call of this prepare, or 0.
     """
+    if command.lost_call_ms:
+        return command.lost_call_ms
     if note is not None and note.noted_ms >= command.notes_since_ms:
         first_ms = note.called_ms
     elif 0 < command.decided_ms < command.notes_since_ms and not asked_ms:

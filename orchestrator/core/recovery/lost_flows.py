@@ -12,7 +12,9 @@ from raytx.orchestrator.core.flows.step_answers import flow_of
 from raytx.orchestrator.core.flows.what_if import is_certain
 from raytx.orchestrator.core.policy import loss_rules
 from raytx.orchestrator.core.policy.loss_rules import Evidence, Permission, permits
+from raytx.orchestrator.core.policy.pivots import why_not_instead
 from raytx.orchestrator.core.policy.verdicts import ParkOrder
+from raytx.orchestrator.core.recovery import lost_pivots
 from raytx.orchestrator.core.recovery.served_requests import may_send
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
@@ -27,6 +29,7 @@ class LostFlows:
         newest: Mapping[str, Saga],
         external: Collection[tuple[str, str]],
     ) -> None:
+        self.delays_pivot = partial(lost_pivots.delays, protocol)
         self._call = protocol.call
         self._decisions = protocol.decisions
         self._newest = newest
@@ -52,13 +55,16 @@ class LostFlows:
             self._decisions.decide(txn, txn.deciding)
 
     def _harm_of(self, txn: Transaction, following: Next) -> ParkOrder | None:
-        """Look for a step that would be rolled back at a provider, where it may have committed."""
+        """Look for the rollback of a call that may have committed, or for a call in its place."""
         flow = flow_of(txn)
         unseen = set(txn.lost_run.served) - abandoned_steps.reached_by(following, flow)
         for step, is_refused in abandoned_steps.given_up_by(following, flow):
             stays = _must_keep(txn, step.name, is_refused=is_refused, may_be_misnamed=bool(unseen))
             if stays and (step.service, step.operation) in self._external:
                 return loss_rules.on_dropped_call(step.name, unseen)
+        pivot = following.record.pivot if isinstance(following, Send) and following.record else ""
+        if pivot and unseen and pivot not in txn.lost_run.served:
+            return loss_rules.on_doubted_commit(why_not_instead(pivot, unseen))
         return None
 
     def _may_repeat(self, txn: Transaction, following: Next) -> bool:

@@ -32,6 +32,10 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     needs_finding: bool = False
     # Whether the proposed abort has yet to be checked, because it waits for a stage.
     is_abort_postponed: bool = False
+    # For pivots: whether the databases have shown that no other transaction was this order, and
+    # how early the lost run may have made the current call.
+    has_no_receipt: bool = False
+    earliest_call_ms: int = 0
 
     def restore(self, stored: StoredTransaction, *, is_in_doubt: bool) -> None:
         self.note_served(stored.served or ())
@@ -52,6 +56,11 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     def note_earlier_steps(self, steps: Iterable[str]) -> None:
         if self.is_in_doubt:
             self.earlier_steps = frozenset(steps)
+
+    def called_ms(self, pivot: str, *, is_looked_up: bool) -> int:
+        """Return how early the lost run may have called a pivot; 0 if an operator rules it out."""
+        is_unchecked = self.is_in_doubt and not (self.served or is_looked_up)
+        return self.earliest_call_ms if is_unchecked or pivot in self.served else 0
 
     def evidence(self, run_state: RunState) -> Evidence:
         if not self.is_in_doubt:

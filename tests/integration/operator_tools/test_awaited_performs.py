@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import signal
+import time
 from decimal import Decimal
 
 import pytest
@@ -22,6 +23,7 @@ from raytx.serve import create_app
 from signals import send_signal
 
 APP = "integration.payouts_app:app"
+DAY_NS = 24 * 3_600 * 10**9
 FOUND = '{"transfer": "by phone", "fee": 0.25}'
 
 
@@ -63,6 +65,9 @@ class Office:
 
     def found(self):
         return self.client.transactions(TransactionQuery(key="p")).answer(WAIT_S)[0]
+
+    def codes(self):
+        return [parked.code for parked in self.found().parked_steps]
 
     def outcome(self):
         return self.client.lookup(key="p").outcome(WAIT_S)
@@ -226,13 +231,53 @@ def test_the_console_resolves_a_parked_flow(office, press):
     assert not office.outcome().committed
 
 
-def test_a_restored_flow_keeps_its_protection_and_pays_once(office):
-    office.submit("pay_and_confirm", trouble="broken")
+def lose_a_payout(office, *, before_its_stage=False):
+    """Restore a backup from before the call, which has then been served."""
+    if before_its_stage:
+        office.asleep("confirm_and_pay")
+    else:
+        office.submit("pay_and_confirm", trouble="broken")
     office.run(f"raytx backup {office.data}-backup")
-    office.bank.switch("broken", on=False)
+    if before_its_stage:
+        office.client.signal(CONFIRMED, True, key="p").answer(WAIT_S)
+    else:
+        office.bank.switch("broken", on=False)
     until(office.bank.payouts, 1)
     office.client._close_and_log(0)
     office.data = shutil.copytree(f"{office.data}-backup", f"{office.data}-new", symlinks=True)
+    office.bank.switch("called", on=False)
+
+
+@pytest.mark.parametrize("finding", ["--served pay", ""])
+def test_a_lost_call_is_not_repeated_under_a_forgotten_key(office, monkeypatch, finding):
+    lose_a_payout(office, before_its_stage=True)
+    real_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + 2 * DAY_NS)
+    office.start()
+    office.client.signal(CONFIRMED, True, key="p").answer(WAIT_S)
+    until(office.codes, ["E_FAILOVER"])
+    office.run(f"raytx retry p {finding}")
+    until(office.codes, ["E_KEY_FORGOTTEN"])
+    office.restart()
+    office.run("raytx retry p --served pay")
+    resolve = f"raytx resolve p pay --reason served --result '{FOUND}'"
+    until(lambda: "counts as served" in office.run(resolve))
+    assert office.outcome().committed
+    assert not office.bank.has("called")
+
+
+def test_a_restored_flow_makes_no_other_call_in_place_of_a_served_one(office):
+    lose_a_payout(office, before_its_stage=True)
+    office.start()
+    office.client.signal(CONFIRMED, False, key="p").answer(WAIT_S)
+    until(office.codes, ["E_FAILOVER"])
+    office.run("raytx retry p --served pay")
+    until(lambda: "performed step 'compensate' before" in office.run("raytx show p"))
+    assert office.bank.payouts() == 1
+
+
+def test_a_restored_flow_keeps_its_protection_and_pays_once(office):
+    lose_a_payout(office)
     office.start()
     advice = until(lambda: re.search("`([^`]* --served) STEP", office.run("raytx reconcile")))
     assert "E_TOO_LATE" in office.run("raytx cancel p")

@@ -1,16 +1,19 @@
 """The workload `payouts.py` finds a bug that is planted in each rule for pivots."""
 
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
 
+from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.pivots import Pivots
 from raytx.orchestrator.core.policy import calls, pivots, redrive_rules
 from raytx.orchestrator.core.policy.pivots import Protection
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
-from simulation.payouts import simulator
+from raytx.testing.simulation.seeded_random import SeededRandom
+from simulation.payouts import Payouts, simulator
 from simulation.planted import instead
 
 SEEDS_MAX = 1_000
@@ -93,3 +96,14 @@ def test_a_planted_bug_is_found(name: str) -> None:
         runs = (simulator().run(seed) for seed in range(SEEDS_MAX))
         found = next(run for run in runs if run.violation and text in run.violation.text)
     assert simulator().run(found.seed).violation is None
+
+
+def test_a_repeat_of_a_lost_order_that_pays_before_it_looks_for_receipts_is_found() -> None:
+    def run(seed):
+        options = replace(Payouts().draw(SeededRandom(seed)), decline=0, cancel=0, clock_jump_ms=0)
+        return simulator().run(seed, replace(options, restore_after_ms=60_000))
+
+    with instead(FlowDriver, "delays_pivot"):
+        runs = map(run, range(SEEDS_MAX))
+        found = next(one for one in runs if one.violation and "twice" in one.violation.text)
+    assert run(found.seed).violation is None
