@@ -149,6 +149,8 @@ class Payouts(Workload):
         if rng.between("restores", 0, 3) == 0:
             downtime_ms = rng.pick("downtime", (60_000, 60_000, 2 * DAY_MS))
             options = replace(options, restore_after_ms=downtime_ms, clock_jump_ms=0)
+            # Without made-up refusals, other processes repeat lost orders too.
+            options = replace(options, decline=rng.pick("refusals", (0.0, options.decline)))
         if rng.between("more redrives", 0, 3) == 0:
             return replace(options, redrive=0.8)
         return with_redrives(options, rng)
