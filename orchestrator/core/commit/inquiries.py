@@ -36,7 +36,7 @@ from raytx.orchestrator.wire.records import (
     Part,
     StoredTransaction,
 )
-from raytx.orchestrator.wire.turns import is_turn
+from raytx.orchestrator.wire.turns import TURNS, is_turn
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
@@ -60,7 +60,10 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         # The flow has abandoned this step.
         return _identified(_release(inquiry, txn.epoch), txn.begun)
     is_queued = views.waits_for_lock(txn) or any(map(_is_queued, txn.steps.values()))
-    if views.is_waiting(txn) or is_queued or txn.is_paced or txn.run_state is RunState.PARKED:
+    # A turn is meant to last as long as its transaction.
+    is_at_turns = progress is not None and progress.step.service == TURNS
+    is_idle = views.is_waiting(txn) or txn.is_paced or txn.run_state is RunState.PARKED
+    if is_queued or is_at_turns or is_idle:
         return Command(txn.id, inquiry.step, Kind.PREPARE, attempt=0, epoch=txn.epoch, operation="")
     return None
 

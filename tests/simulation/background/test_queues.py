@@ -111,6 +111,16 @@ def test_a_queue_for_call_slots_parks_nothing() -> None:
     assert parked == []
 
 
+def test_a_restart_just_before_the_first_deadline_parks_nothing() -> None:
+    def finish(cluster, real=ScriptedCluster.finish) -> None:
+        cluster.after(28_800, None, lambda: cluster.kill("shard-0", power=False))
+        real(cluster)
+
+    with parkings() as parked, patch.object(ScriptedCluster, "finish", finish):
+        assert outcomes(run_of(Bank(RateLimit(1)), count=40).run()) == {"COMMITTED"}
+    assert parked == []
+
+
 def test_a_call_that_hangs_is_still_parked() -> None:
     with parkings() as parked:
         run_of(Bank(call_ms_max=40_000), count=1).provider("bank", "never").run()

@@ -12,10 +12,13 @@ from raytx import (
     App,
     Call,
     Flow,
+    NotYet,
+    RateLimit,
     RollbackOrder,
     SerializableService,
     Service,
     State,
+    Subflow,
     Turns,
     Tx,
 )
@@ -147,6 +150,72 @@ def test_a_caller_times_out_or_cancels_and_background_work_keeps_waiting() -> No
     assert f"{holder} has the turn at 'account'" in ended._outcome("late").message
     assert lines(ended) == ["a", "a committed", "patient", "patient committed"]
     assert not ended._cluster.parked
+
+
+def test_a_redrive_queues_afresh() -> None:
+    ended = (
+        given(APP)
+        .submitted(work, Job(name="a"), key="a")
+        .refused_at("charge")
+        .redriven("a", after=3 * SECOND)
+        .run()
+    )
+    assert lines(ended) == ["a", "a rolled back", "a", "a committed"]
+
+
+class Slow(Cards):
+    name = "slow"
+    rate_limit = RateLimit(1)
+
+    async def perform_mail(self, call: Call, name: str) -> NotYet | None:
+        return NotYet("the mail server is down", retry_after_ms=3_600_000)
+
+
+slow = Slow()
+
+
+@Flow.define(services=[slow])
+async def pay(tx: Tx, job: Job) -> None:
+    await tx.step(slow.prepare_charge, job.name)
+
+
+payment = Subflow(do=pay, undo=None)
+
+
+@Flow.define(services=[turns, slow, payment])
+async def renew(tx: Tx, job: Job) -> None:
+    await turns.take(tx, *job.keys)
+    await (tx.step(payment.prepare, job) if job.name == "subflow" else pay(tx, job))
+
+
+@Flow.define(services=[])
+async def renew_all(tx: Tx, job: Job) -> None:
+    jobs = {f"{number}": Job(name=job.name, keys=(f"{number}",)) for number in range(40)}
+    tx.start_all(renew, jobs, key="all")
+
+
+@pytest.mark.parametrize(("name", "shards"), [("step", 1), ("step", 3), ("subflow", 3)])
+def test_the_holder_gets_the_priority_of_a_caller_that_waits_for_it(name, shards) -> None:
+    scenario = given(App(flows=[renew_all, renew]), shards=shards)
+    scenario = scenario.submitted(renew_all, Job(name=name))
+    for key in "37", "38", "39":
+        job = Job(name="step", keys=(key,))
+        scenario = scenario.submitted(
+            renew, job, key=f"caller {key}", after=4 * SECOND, deadline_ms=14_000
+        )
+    ended = scenario.run()
+    assert {ended.outcome(f"caller {key}") for key in ("37", "38", "39")} == {"COMMITTED"}
+
+
+def test_an_after_commit_step_does_not_keep_the_turn() -> None:
+    @Flow.define(services=[turns, slow])
+    async def notify(tx: Tx, job: Job) -> None:
+        await turns.take(tx, *job.keys)
+        tx.after_commit(slow.perform_mail, job.name)
+
+    scenario = given(App(flows=[notify, work])).submitted(notify, Job())
+    ended = scenario.submitted(work, Job(), key="next", after=SECOND).lasting(60 * SECOND).run()
+    assert ended.outcome("next") == "COMMITTED"
 
 
 async def twice(tx: Tx) -> None:
