@@ -33,6 +33,7 @@ _ASSIGNED = re.compile(
     rf"""
     (?! (?<=--) [\w-]{{1,32}} : \  )  # A message about a command's option begins like this.
     ( {_NAME_ENDING} \\?["']? \s*+ (?: => | [=:] ) \s*+ )
+    (?! ["'] \[redacted\] ["'] )
     (?: \[redacted\]
       | b?" (?: [^"\\\n] | \\. )* "? | b?' (?: [^'\\\n] | \\. )* '? | \\" [^"\n]*+ "?
       | (?: (?: bearer | basic | token | apikey | key | bot ) \ ++ )?

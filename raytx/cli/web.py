@@ -310,13 +310,16 @@ def serve(
     place = place_at(data)
     limited = None if tokens is None else read_tokens(tokens)
     path = app_path_at(place, app_to_run(data, app), str(context.obj))
+    needs_token = login and token is None and limited is None
     if place.running():
         prefer_deployed_code(place, path)
+        if needs_token:
+            # A script may read the file as soon as the port is open.
+            AccessToken(place.path / API_TOKEN_FILE)
     with listen(host, port) as listener, ExitStack() as stack:
         client = connect(place.path, app=path, address=address, start=start)
         # Each HTTP caller has had its own answer, so its request does not fail this command.
         stack.callback(client._close_and_log)  # noqa: SLF001 - not public
-        needs_token = login and token is None and limited is None
         generated = AccessToken(place.path / API_TOKEN_FILE) if needs_token else None
         api = create_app(
             client,

@@ -111,7 +111,8 @@ class Outcome(Generic[ValueT]):
         """Show the results and every field that has a value. Secrets are redacted."""
         names = [name for name in _SHOWN + _SHOWN_OF_ABORT if name != "results" or self.has_results]
         shown = {name: getattr(self, name) for name in names} | {"status": str(self.status)}
-        fields = ", ".join(f"{name}={redact(value)!r}" for name, value in shown.items() if value)
+        shown = redact(shown) | {"key": self.key}
+        fields = ", ".join(f"{name}={value!r}" for name, value in shown.items() if value)
         if self.encoded_value:
             fields += f", value={redact(decode_plain(self.encoded_value))!r}"
         return f"Outcome({fields}{'' if self.applied else ', applied=False'})"
