@@ -36,8 +36,6 @@ from raytx.orchestrator.wire.sends import StartStep
 # How many children are submitted, or looked up, before other work gets a chance.
 STARTS_AT_ONCE: Final = 64
 LOOKUPS_AT_ONCE: Final = 250
-# A step that takes longer reports that it is working, like a service.
-REPORT_AFTER_S: Final = 1.0
 # The answers to a submit after which the key has a transaction, or has had one.
 _TAKEN: Final = (ErrorCode.KEY_ABORTED, ErrorCode.KEY_SPENT)
 
@@ -86,13 +84,16 @@ class BatchSteps:
         for command in commands:
             if command.kind is not Kind.PREPARE:
                 self._reply(command, Status.ACK)
-            elif (step := self._step_for(command)) is None:
-                continue
-            elif step.is_running:
-                self._report_working(step)
-            else:
-                step.is_running = True
-                self._spawn(self._run(step))
+            elif (step := self._step_for(command)) is not None:
+                self._begin(step)
+
+    def _begin(self, step: _Step) -> None:
+        # This report renews the batch's deadline, which only a failing step may reach.
+        if step.is_running or step.command.operation != START_REST:
+            self._reply(step.command, Status.WORKING, is_queued=True, is_excused=True)
+        if not step.is_running:
+            step.is_running = True
+            self._spawn(self._run(step))
 
     def _step_for(self, command: Command) -> _Step | None:
         step = self._steps.get(command.transaction)
@@ -107,12 +108,10 @@ class BatchSteps:
         return self._steps[command.transaction]
 
     async def _run(self, step: _Step) -> None:
-        report = asyncio.get_running_loop().call_later(REPORT_AFTER_S, self._report_working, step)
         is_lookup = step.command.operation in (CHECK, COUNT)
         refusal = None
         while step.left and refusal is None:
             refusal = await (self._look_up(step) if is_lookup else self._start(step))
-        report.cancel()
         step.is_running = False
         if refusal is None:
             result, _ = codec_of(Findings).encode(Findings.of(step.found))
@@ -157,9 +156,6 @@ class BatchSteps:
         # Those that were refused go last, so that they keep no other from starting.
         step.left = [*step.left[len(positions) :], *refused]
         return next(((step.batch.keys[one], why) for one, why in refused.items()), None)
-
-    def _report_working(self, step: _Step) -> None:
-        self._reply(step.command, Status.WORKING, is_queued=True, is_excused=True)
 
     def _reply(self, command: Command, status: Status, **more: Any) -> None:
         reply = Reply(

@@ -47,9 +47,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     """
     if txn.decided is not None:
         if not views.may_finish(txn, inquiry.step):
-            return Command(
-                txn.id, inquiry.step, Kind.PREPARE, attempt=0, epoch=txn.epoch, operation=""
-            )
+            return _nothing_in_doubt(inquiry, txn.epoch)
         progress = txn.steps.get(inquiry.step)
         resolved = progress.resolved if progress else inquiry.step in txn.trouble.resolved_steps
         return _identified(settle(inquiry, txn.decided, txn.epoch, resolved=resolved), txn.begun)
@@ -64,7 +62,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     is_at_turns = progress is not None and progress.step.service == TURNS
     is_idle = views.is_waiting(txn) or txn.is_paced or txn.run_state is RunState.PARKED
     if is_queued or is_at_turns or is_idle:
-        return Command(txn.id, inquiry.step, Kind.PREPARE, attempt=0, epoch=txn.epoch, operation="")
+        return _nothing_in_doubt(inquiry, txn.epoch)
     return None
 
 
@@ -80,8 +78,8 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
             is_over = wakes <= len(records.wakes)
         command = _release(inquiry, epoch, records.held_part) if is_over else None
     elif not stored.ended_ms and _is_about_turn(stored, inquiry):
-        # The flow is about to be resumed, and its later steps must be finished first.
-        command = None
+        # The flow's later steps must be finished first, and its shard will see to that.
+        command = _nothing_in_doubt(inquiry, epoch) if stored.decided else None
     elif inquiry.execution and _is_erased_abort(stored):
         # A final rollback would store the request and result of this late prepare in the ledger.
         command = _release(inquiry, epoch)
@@ -140,6 +138,11 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
 
 def _is_queued(progress: StepProgress) -> bool:
     return progress.is_queued and progress.phase is Phase.SENT
+
+
+def _nothing_in_doubt(inquiry: Inquiry, epoch: int) -> Command:
+    txn = inquiry.transaction
+    return Command(txn, inquiry.step, Kind.PREPARE, attempt=0, epoch=epoch, operation="")
 
 
 def _is_about_turn(stored: StoredTransaction, inquiry: Inquiry) -> bool:

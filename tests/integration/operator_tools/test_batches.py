@@ -18,6 +18,7 @@ from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import obstacles_of
+from raytx.orchestrator.core.load import admission
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 APP = "integration.batch_app:app"
@@ -166,6 +167,23 @@ def test_the_deploy_check_reads_the_stored_inputs(office, name, model, problem):
     flows = [flow for flow in batch_app.app.flows if flow.name != name]
     flows += [Flow(name=name, input=model, run=run, services=[])] if model else []
     assert any(problem in message for message in obstacles(flows))
+
+
+@pytest.mark.slow
+def test_a_child_that_the_code_refuses_parks_the_batch_but_delays_no_other(office, monkeypatch):
+    def check(sagas, request, real=admission.check):
+        if request.key == "renew/ann":
+            raise DefiniteError("E_INVALID_INPUT", "person: is no longer valid")
+        return real(sagas, request)
+
+    monkeypatch.setattr(admission, "check", check)
+    office.begin().outcome(WAIT_S)
+    until(lambda: office.progress().open, 1)
+    until(lambda: "parked: " in office.run("raytx show report"))
+    assert "the child 'renew/ann' cannot start: person" in office.run("raytx show report")
+    office.client.cancel(key="renew/ann").outcome(WAIT_S)
+    office.run("raytx retry report/batch")
+    assert office.result() == (2, {"DECLINED": 1, "E_CANCELLED": 1})
 
 
 @pytest.mark.parametrize("gate", ["closed", "paused"])

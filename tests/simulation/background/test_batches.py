@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import timedelta
 
 import pytest
@@ -145,6 +146,18 @@ def test_outcomes_outlast_the_retention_period_of_a_month_long_batch(monkeypatch
     assert "b" not in {one.begun.key for one in ended._cluster.served_log().transactions.values()}
     expected = Report(name="run", committed=2, aborted={"NO": 1}, aborted_keys=["b"])
     assert ended.value("run/report") == expected
+
+
+def test_a_batch_that_keeps_starting_children_is_not_parked(monkeypatch) -> None:
+    async def slowly(self, step, real=batch_steps.BatchSteps._start):
+        await asyncio.sleep(0.8)
+        return await real(self, step)
+
+    monkeypatch.setattr("raytx.orchestrator.definitions.batch.CHUNK_MIN", 1)
+    monkeypatch.setattr(batch_steps.BatchSteps, "_start", slowly)
+    ended = batch_of([Job(name=f"{number}") for number in range(45)]).run()
+    assert ended.value("run/report").committed == 45
+    assert not ended._cluster.parked
 
 
 def test_a_child_has_the_identity_that_tx_start_would_give_it() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partialmethod
+from functools import partial, partialmethod
 from unittest.mock import patch
 
 import pytest
@@ -111,9 +111,11 @@ def test_a_queue_for_call_slots_parks_nothing() -> None:
     assert parked == []
 
 
-def test_a_restart_just_before_the_first_deadline_parks_nothing() -> None:
+@pytest.mark.parametrize("at_ms", [29_300, 29_600])
+def test_a_restart_just_before_the_first_deadline_parks_nothing(at_ms) -> None:
     def finish(cluster, real=ScriptedCluster.finish) -> None:
-        cluster.after(28_800, None, lambda: cluster.kill("shard-0", power=False))
+        for role in "shard-0", "bank":
+            cluster.after(at_ms, None, partial(cluster.kill, role, power=False))
         real(cluster)
 
     with parkings() as parked, patch.object(ScriptedCluster, "finish", finish):
