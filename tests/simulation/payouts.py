@@ -74,7 +74,7 @@ async def order(tx: Tx, data: Input) -> None:
     amount = data.number
     for place, move in enumerate(plan.moves):
         with suppress(*[StepError, Abort] * move.is_caught):
-            amount = await _make(tx, move, amount, item=f"wait {place}")
+            amount = await _make(tx, move, amount, place=place)
     if plan.booking:
         row = ROWS[data.number % len(ROWS)]
         kind = "update" if plan.booking == "book" else "refuse"
@@ -84,7 +84,7 @@ async def order(tx: Tx, data: Input) -> None:
         raise Abort(OWN_ABORT)
 
 
-async def _make(tx: Tx, move: Move, amount: int, item: str) -> int:
+async def _make(tx: Tx, move: Move, amount: int, place: int) -> int:
     """Return the amount of the next call. A rerun of a locking step may change it."""
     call = Program(salt=amount, mood="no" if move.is_refused else "yes")
     timeout = timedelta(milliseconds=move.wait_ms)
@@ -94,12 +94,13 @@ async def _make(tx: Tx, move: Move, amount: int, item: str) -> int:
         case "remind":
             await tx.step("bank.pay", call, name="remind", may_abort=True)
         case "call":
-            await tx.step("carrier.run", call, name="charge")
+            # After a restore, two steps of one name would count as one purchase.
+            await tx.step("carrier.run", call, name=f"charge{place}")
         case "hold":
             program = Program(ops=[Op("put", "a0")], salt=amount)
             return (await tx.step(f"{move.store}.run", program)).digest
         case "wait":
-            await tx.wait(VERDICT, timeout=timeout, item=item)
+            await tx.wait(VERDICT, timeout=timeout, item=f"wait {place}")
         case "receive":
             await tx.receive(VERDICT, timeout=timeout)
         case "sleep":

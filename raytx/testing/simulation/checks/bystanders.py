@@ -33,6 +33,8 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
     slept_until: dict[str, float] = {}
     # A flow that has logged a step's refusal has caught it, and chooses whether to abort later.
     caught: set[tuple[str, str]] = set()
+    # No flow can release the holds that it has taken before a pivot, as before a sleep.
+    pivoted = {one.record.transaction for one in records if _has_pivot(one)}
     for stored in records:
         record = stored.record
         txn = stored.record.transaction
@@ -53,13 +55,19 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
                 is_listed = _is_apps_choice(world, first, record)
             else:
                 holder_id = holder[1]
-                own_sleep = slept_until.get(txn, _NOT_YET_SLEPT)
                 holder_sleep = slept_until.get(holder_id, _NOT_YET_SLEPT)
                 is_listed = holder_sleep > since or (txn, record.step) in caught
-                has_slept = own_sleep > _NOT_YET_SLEPT and holder_sleep > _NOT_YET_SLEPT
-                is_listed |= has_slept and record.message.endswith(DEADLOCK)
+                must_both_keep = all(
+                    one in pivoted or slept_until.get(one, _NOT_YET_SLEPT) > _NOT_YET_SLEPT
+                    for one in (txn, holder_id)
+                )
+                is_listed |= must_both_keep and record.message.endswith(DEADLOCK)
             if not is_listed:
                 yield f"{txn} has no caller, but was aborted with {record.code}: {record.message}"
+
+
+def _has_pivot(stored: StoredRecord) -> bool:
+    return isinstance(stored.record, Staged) and bool(stored.record.pivot)
 
 
 def harmed(world: World, bystanders: Iterable[Begun]) -> Iterator[str]:
