@@ -607,6 +607,10 @@ def config_error(message: str, field: str = "") -> DefiniteError:
     return DefiniteError(ErrorCode.CONFIG, message, field=field)
 
 
+def not_created_error(data: str) -> IndefiniteError:
+    return unreachable_error(f"{data} has no transaction log yet: try again once raytx has started")
+
+
 def unreachable_error(message: str) -> IndefiniteError:
     """Make an E_UNREACHABLE error, after which a request may or may not have taken effect."""
     return IndefiniteError(ErrorCode.UNREACHABLE, message)

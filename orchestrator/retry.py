@@ -32,6 +32,7 @@ PROVIDER_REPLAYS = "; the provider replays a stored error"
 # Ends the message of a call that met a healthy but busy provider.
 PROVIDER_IS_BUSY = "; a retry may succeed"
 # What calls wait for if they use `asyncio.to_thread` in a burst, and the remedy.
+GIVE_SDK_TIMEOUT = "raytx cannot stop a thread, so give the code on that line a timeout"
 THREAD_POOL = "the small thread pool of asyncio.to_thread"
 USE_PLAIN_HANDLERS = (
     "write the handlers of a blocking SDK as plain `def`, so that each call gets a thread; see "

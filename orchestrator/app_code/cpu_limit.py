@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import operator
-import os
 import sys
 import threading
 import time
@@ -20,6 +19,7 @@ from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
+from raytx.lending.concurrency.forks import after_fork
 from raytx.lending.concurrency.thread_stacks import stack_of
 from raytx.orchestrator.app_code.interruption import Force, Interruption, Stack, trace_empty_loop
 from raytx.orchestrator.app_code.threads import DEBUGGERS, caller_in_this_thread, module_of
@@ -277,4 +277,4 @@ def thread_limit() -> CpuLimit:
 
 _CHECKER = _Checker()
 # Threads do not survive a fork, so the child needs a new checker.
-os.register_at_fork(after_in_child=_CHECKER.__init__)  # type: ignore[misc]
+after_fork(_CHECKER.__init__)  # type: ignore[misc]

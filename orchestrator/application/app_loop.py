@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import os
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, TypeVar
+
+from raytx.lending.concurrency.forks import after_fork
 
 T = TypeVar("T")
 _lock = threading.RLock()
@@ -154,7 +155,7 @@ def _replace_after_fork() -> None:
         _inherited.append(_loops.pop())
 
 
-os.register_at_fork(after_in_child=_replace_after_fork)
+after_fork(_replace_after_fork)
 
 
 @atexit.register

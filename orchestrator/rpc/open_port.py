@@ -12,7 +12,6 @@ import asyncio
 import hashlib
 import hmac
 import ipaddress
-import os
 import re
 import socket
 import ssl
@@ -26,6 +25,7 @@ from typing import NamedTuple, cast
 
 from msgspec.structs import replace
 
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.framing import SCHEMA_VERSION, Handshake, frame
 from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, Endpoint
@@ -317,4 +317,4 @@ def _leave_all_to_parent() -> None:
 
 
 _LISTENERS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_leave_all_to_parent)
+after_fork(_leave_all_to_parent)

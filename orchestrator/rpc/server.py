@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
-import os
 import secrets
 import uuid
 import weakref
@@ -17,6 +16,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, cast
 
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.framing import (
     ENVELOPE_BYTES,
@@ -261,4 +261,4 @@ def _leave_all_to_parent() -> None:
 
 
 _ACCEPTED: weakref.WeakSet[_Session] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_leave_all_to_parent)
+after_fork(_leave_all_to_parent)

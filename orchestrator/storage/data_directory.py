@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.errors import not_created_error
 from raytx.orchestrator.storage.migrations.formats import StoreSchemas, schemas_of, stored_schemas
 from raytx.orchestrator.storage.owner_lock import is_locked
 from raytx.orchestrator.storage.place import (
@@ -66,6 +67,8 @@ class DataDirectory(Place):
         return SqliteServiceTables(self.service_path(name), name, run, expected_uuid=expected)
 
     def read_log(self) -> SqliteLogSnapshot:
+        if not (self._manifest_path.exists() or self.log_path.exists()):
+            raise not_created_error(str(self.path))
         return SqliteLogSnapshot(self.log_path)
 
     def read_log_of_any_release(self) -> SqliteLogSnapshot:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.processes import ProcessId, end_process, this_process
 from raytx.orchestrator.storage.system import boot_id
@@ -130,4 +131,4 @@ def _leave_to_parent() -> None:
     os.close(nothing)
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+after_fork(_leave_to_parent)

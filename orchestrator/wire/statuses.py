@@ -227,6 +227,8 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     external_calls: int = 0
     # Whether those calls have lately had to wait for the threads of `asyncio.to_thread`.
     queues_for_threads: bool = False
+    # The number of calls whose threads hang, by handler and line.
+    hung_calls: dict[str, int] = {}
     warnings: list[str] = []
     database: DatabaseReport | None = None
 

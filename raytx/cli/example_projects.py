@@ -50,7 +50,7 @@ EXAMPLES: Final = {
     ExampleName.DJANGO: ExampleProject(
         "django_shop",
         "dev,django",
-        ("dj-database-url", "gunicorn", "stripe"),
+        ("dj-database-url", "gunicorn", "stripe>=17,<18"),
         ("pytest", "pytest-django"),
         (
             "shop/shop/messages.py",

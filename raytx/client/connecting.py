@@ -31,6 +31,7 @@ from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
 from raytx.deploy.record import poll, still_starting
 from raytx.deploy.successor import COPIED
+from raytx.lending.concurrency.forks import notice_fork
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.application.app import App, app_module_being_loaded, load_app
 from raytx.orchestrator.definitions.settings import Settings
@@ -93,6 +94,7 @@ def connect(
 
         The simulated failures (`FaultSettings`) of the last start are not carried over.
     """
+    notice_fork()
     if module := app_module_being_loaded():
         raise config_error(
             f"{module} calls connect() when it is imported, but every process of the deployment "

@@ -7,7 +7,6 @@ the deployment's address and token there, and takes a database's password from i
 # ruff: noqa: SLF001 - a copy borrows the connection of another client
 
 import decimal
-import os
 import threading
 from typing import Any, NamedTuple
 
@@ -19,6 +18,7 @@ from raytx.deploy.connection.app_choice import needs_named_app
 from raytx.deploy.connection.attachment import Deployment, join_running
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.hazards.rules import DEFAULT_RULES, HazardRules
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
@@ -118,4 +118,4 @@ def _join(origin: _Origin) -> Deployment:
 
 
 _SHARED = _SharedClients()
-os.register_at_fork(after_in_child=_SHARED.reset)
+after_fork(_SHARED.reset)

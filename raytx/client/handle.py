@@ -18,6 +18,7 @@ from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeVar
 
 from raytx.client.own_locks import own_transactions
+from raytx.lending.concurrency.forks import after_silent_fork
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.core.flows.progress import results_so_far
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -661,6 +662,7 @@ _LOCK = threading.Lock()
 os.register_at_fork(
     before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release
 )
+after_silent_fork(lambda: _LOCK.release() if _LOCK.locked() else None)
 
 
 def _read_value(annotation: Any, payload: bytes) -> Any:

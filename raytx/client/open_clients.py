@@ -3,7 +3,6 @@
 # ruff: noqa: SLF001 - this is part of the client
 
 import multiprocessing.util
-import os
 import sys
 import threading
 import weakref
@@ -13,6 +12,7 @@ from typing import Protocol
 
 from raytx.client.connection import Connection, InheritedConnection
 from raytx.deploy.connection.attachment import Deployment
+from raytx.lending.concurrency.forks import after_fork, notice_fork
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 
 
@@ -60,6 +60,7 @@ class OpenClients:
         connection.when_idle(start)
 
     def close_all(self) -> None:
+        notice_fork()
         is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
         # In an interactive session, the last exception did not end the program.
         timeout_s = 0 if is_interrupted and not hasattr(sys, "ps1") else None
@@ -116,7 +117,7 @@ def _other_threads() -> list[threading.Thread]:
 
 
 CLIENTS = OpenClients()
-os.register_at_fork(after_in_child=CLIENTS.leave_to_parent)
+after_fork(CLIENTS.leave_to_parent)
 multiprocessing.util.register_after_fork(CLIENTS, OpenClients.close_with_worker)
 # This process is a worker that has imported raytx after its start.
 if multiprocessing.parent_process() is not None:

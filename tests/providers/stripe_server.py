@@ -2,7 +2,7 @@
 
     python stripe_server.py PORT KEYS_KEPT_S
 
-The layer also has what `localstripe` lacks: a search, and checks of a payment's status. A test
+The layer also has what `localstripe` lacks: a search, `amount_received`, and status checks. A test
 steers it with POST /control/METHOD, whose JSON body has the arguments of that method of `Control`.
 """
 
@@ -79,9 +79,12 @@ def write(path, fields):
 
 def answer_of(serve, path, fields):
     try:
-        return 200, serve(path, fields)
+        found = serve(path, fields)
     except UserError as refusal:
         return refusal.code, refusal.body
+    if found["object"] == "payment_intent":
+        found["amount_received"] = found["amount"] if found["status"] == "succeeded" else 0
+    return 200, found
 
 
 class Control:

@@ -13,6 +13,7 @@ from packaging.requirements import Requirement
 from raytx.cli.example_projects import EXAMPLES
 from raytx.orchestrator.extras import LEFT_OUT_OF_SLIM
 from release.distributions import ROOT, build, checkout
+import os
 
 PACKAGES = {".": "raytx", "web": "raytx_web"}
 
@@ -20,20 +21,32 @@ PACKAGES = {".": "raytx", "web": "raytx_web"}
 def files_in(folder: Path, prefix: str) -> list[str]:
     """List the files, also those behind links."""
     return [
-        name for path in folder.iterdir() if path.name != "__pycache__"
-        for name in (files_in(path, f"{prefix}/{path.name}") if path.is_dir() else [f"{prefix}/{path.name}"])]
+        name
+        for path in folder.iterdir()
+        if path.name != "__pycache__"
+        for name in (
+            files_in(path, f"{prefix}/{path.name}") if path.is_dir() else [f"{prefix}/{path.name}"]
+        )
+    ]
 
 
 @pytest.mark.parametrize("project", PACKAGES)
 @pytest.mark.parametrize("has_links", [True, False])
 @pytest.mark.parametrize("through_sdist", [True, False])
 def test_a_wheel_has_every_file_once(project, has_links, through_sdist, tmp_path):
-    source, package = checkout(tmp_path / "source", has_links=has_links) / project, PACKAGES[project]
+    source, package = (
+        checkout(tmp_path / "source", has_links=has_links) / project,
+        PACKAGES[project],
+    )
     if through_sdist:
         subprocess.run(["tar", "xf", build(source, "sdist")], cwd=tmp_path, check=True)
         (source,) = tmp_path.glob("raytx*")
     with zipfile.ZipFile(build(source, "wheel")) as wheel:
-        found = [name for name in wheel.namelist() if ".dist-info/" not in name and "/templates/examples/" not in name]
+        found = [
+            name
+            for name in wheel.namelist()
+            if ".dist-info/" not in name and "/templates/examples/" not in name
+        ]
     assert sorted(found) == sorted(files_in(ROOT / project / package, package))
 
 
@@ -41,7 +54,9 @@ def contents_of(path: Path):
     """Return a wheel's files, its entry points and its metadata."""
     with zipfile.ZipFile(path) as wheel:
         files = {name: wheel.read(name) for name in wheel.namelist()}
-    about = {name.partition("/")[2]: files.pop(name) for name in list(files) if ".dist-info/" in name}
+    about = {
+        name.partition("/")[2]: files.pop(name) for name in list(files) if ".dist-info/" in name
+    }
     return files, about["entry_points.txt"], message_from_bytes(about["METADATA"])
 
 
@@ -72,11 +87,47 @@ def test_an_installed_wheel_writes_the_same_projects_as_a_clone(project, has_lin
     with zipfile.ZipFile(build(source, "wheel")) as wheel:
         wheel.extractall(tmp_path / "installed")
     for name, example in EXAMPLES.items():
-        command = [sys.executable, "-m", "raytx.cli.main", "new", str(tmp_path / name), "--template", name]
+        command = [
+            sys.executable,
+            "-m",
+            "raytx.cli.main",
+            "new",
+            str(tmp_path / name),
+            "--template",
+            name,
+        ]
         subprocess.run(command, cwd=tmp_path / "installed", check=True, capture_output=True)
-        written = {file.relative_to(tmp_path / name): file.read_text() for file in (tmp_path / name).rglob("*") if file.is_file()}
+        written = {
+            file.relative_to(tmp_path / name): file.read_text()
+            for file in (tmp_path / name).rglob("*")
+            if file.is_file()
+        }
         assert written.keys() == {*example.files(), Path(".gitignore")}
         assert all(written[file].endswith(text) for file, text in example.files().items())
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgres_installed")
+def test_the_projects_of_an_installed_wheel_pass_their_tests(tmp_path):
+    installed = tmp_path / "installed"
+    with zipfile.ZipFile(build(checkout(tmp_path / "source", has_links=True), "wheel")) as wheel:
+        wheel.extractall(installed)
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("PYTEST_", "RAYTX_"))
+    }
+
+    def python(folder, *words):
+        options = {"cwd": folder, "env": environment | {"PYTHONPATH": str(installed)}, "text": True}
+        done = subprocess.run([sys.executable, *words], check=False, capture_output=True, **options)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    assert python(tmp_path, "-c", "import raytx; print(raytx.__file__)").startswith(str(installed))
+    for name in EXAMPLES:
+        python(tmp_path, "-m", "raytx.cli.main", "new", f"project-{name}", "--template", name)
+        assert " passed" in python(tmp_path / f"project-{name}", "-m", "pytest")
 
 
 def test_the_slim_folder_alone_says_what_to_do(tmp_path):

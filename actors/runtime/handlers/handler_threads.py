@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
@@ -12,6 +11,8 @@ from functools import partial, wraps
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
+from raytx.actors.runtime.handlers.django_threads import as_django_request, close_django_connections
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.rpc.late_executor import settle
 
 # A thread waits this long for another call, because SDKs keep their connections per thread.
@@ -52,6 +53,7 @@ class HandlerThreads(Executor):
             del job
             with self._lock:
                 self._idle.append(inbox)
+        close_django_connections()
 
     def _next_job(self, inbox: SimpleQueue[_Job]) -> _Job | None:
         try:
@@ -66,7 +68,7 @@ class HandlerThreads(Executor):
 
 HANDLER_THREADS: Final = HandlerThreads()
 # Threads do not survive a fork.
-os.register_at_fork(after_in_child=HANDLER_THREADS.__init__)  # type: ignore[misc]
+after_fork(HANDLER_THREADS.__init__)  # type: ignore[misc]
 
 
 def on_thread(handler: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
@@ -92,6 +94,7 @@ def _outcome_of(
 ) -> tuple[Any, BaseException | None]:
     """Return the error too, because asyncio replaces some errors and hangs on `StopIteration`."""
     try:
-        return handler(*arguments), None
+        with as_django_request():
+            return handler(*arguments), None
     except BaseException as error:  # noqa: BLE001 - the caller raises it
         return None, error

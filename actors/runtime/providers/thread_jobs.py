@@ -7,7 +7,6 @@ provider. The record belongs to the process, because a thread outlives a reload 
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import threading
 from collections.abc import Callable
@@ -17,10 +16,18 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
+from traceback import StackSummary
 from typing import Any, Final
 
+from raytx.actors.runtime.handlers.django_threads import (
+    as_django_request,
+    close_broken_django_connections,
+)
 from raytx.actors.runtime.handlers.handler_threads import HANDLER_THREADS
 from raytx.actors.runtime.steps.ledger import Key
+from raytx.lending.concurrency.forks import after_fork
+from raytx.lending.concurrency.thread_stacks import stack_of
+from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.wire.messages import Command, Kind
 
 # A job counts as queued once it has waited this long for a thread of the default executor.
@@ -33,7 +40,12 @@ class _Job:
     # None stands for the loop's default executor.
     executor: Executor | None
     submitted_s: float
-    has_begun: bool = False
+    # The ident of its thread, once it has begun.
+    thread: int = 0
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self.thread)
 
     @property
     def waits_s(self) -> float:
@@ -50,12 +62,27 @@ class ThreadJobs:
         self.is_prepare = command.kind is Kind.PREPARE
         self._jobs: set[_Job] = set()
         self._longest_wait_s = 0.0
+        # The loop time at which a call that has not returned exceeds `call_ms_max`; otherwise 0.
+        self.due_s = 0.0
 
     @property
     def runs_handler(self) -> bool:
         """Whether a plain handler is still running."""
         with _busy.lock:
             return any(job.executor is HANDLER_THREADS for job in self._jobs)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether any job has a thread. A plain handler gets one at once."""
+        with _busy.lock:
+            return self.runs_handler or any(job.has_begun for job in self._jobs)
+
+    def line(self) -> str:
+        """The app's line that one of the threads is running, in parentheses; "" if none is."""
+        with _busy.lock:
+            thread = max((job.thread for job in self._jobs), default=0)
+        frames = ((frame, frame.f_lineno) for frame in reversed(stack_of(thread)))
+        return app_line(StackSummary.extract(frames))
 
     @property
     def is_queued(self) -> bool:
@@ -89,10 +116,14 @@ class ThreadJobs:
     def _run(self, job: _Job, work: Callable[[], Any]) -> Any:
         with _busy.lock:
             self._note_wait(job)
-            job.has_begun = True
+            job.thread = threading.get_ident()
             # A job can begin just after its future was cancelled.
             self._add(job)
         try:
+            if job.executor is None:
+                with as_django_request():
+                    return work()
+            close_broken_django_connections()
             return work()
         finally:
             self._remove(job)
@@ -130,7 +161,7 @@ class _Busy:
 
 _busy: Final = _Busy()
 # Threads do not survive a fork.
-os.register_at_fork(after_in_child=_busy.__init__)  # type: ignore[misc]
+after_fork(_busy.__init__)  # type: ignore[misc]
 # The jobs of the external call for which the current code runs.
 JOBS: Final[ContextVar[ThreadJobs | None]] = ContextVar("thread_jobs", default=None)
 

@@ -33,6 +33,10 @@ _REMEDY = (
     "create a test app that passes a stand-in for the external system to the service's __init__, "
     "and run `raytx test MODULE:FLOW --app MODULE:APP`"
 )
+_READ_EARLIER = (
+    "if a provider's handler needs rows of your own database, read them in an earlier step of a "
+    "DatabaseService or DjangoService, and pass them in the request; otherwise "
+)
 _EVERY_THREAD = 0
 # No guard sees the statements that these drivers send on an open connection.
 _UNGUARDED_DRIVERS = frozenset({"psycopg2", "pymysql", "MySQLdb"})
@@ -128,8 +132,8 @@ def _is_blocked() -> bool:
     return _EVERY_THREAD in _blocked or get_ident() in _blocked
 
 
-def _refusal(what: str) -> OutsideCall:
-    remedy = next(filter(None, _advice), "") + _REMEDY
+def _refusal(what: str, advice: str = "") -> OutsideCall:
+    remedy = next(filter(None, _advice), advice) + _REMEDY
     return OutsideCall(
         f"{what}, but time is simulated here and external calls are blocked: {remedy}"
     )
@@ -176,7 +180,7 @@ def _guard_pools() -> None:
         driver = type(connection).__module__.partition(".")[0]
         # An exemption comes with a redirection, which replaces such a connection.
         if driver in _UNGUARDED_DRIVERS and _is_blocked() and not _exemptions:
-            raise _refusal(f"uses a database through {driver}")
+            raise _refusal(f"uses a database through {driver}", _READ_EARLIER)
 
     sqlalchemy.event.listen(sqlalchemy.pool.Pool, "checkout", checkout)
 
@@ -187,7 +191,7 @@ def _guarded(function: Callable[..., Any], driver: str) -> Callable[..., Any]:
         # The arguments may contain a password, so the error shows none of them.
         is_blocked = _blocked and _is_blocked() and first not in _allowed
         if is_blocked and not any(is_harmless(first) for is_harmless in _exemptions):
-            raise _refusal(f"uses PostgreSQL through {driver}")
+            raise _refusal(f"uses PostgreSQL through {driver}", _READ_EARLIER)
         return function(first, *arguments, **options)
 
     return guarded

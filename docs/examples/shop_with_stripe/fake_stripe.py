@@ -17,6 +17,7 @@ import stripe
 from raytx.testing import provider_books
 
 Answer = tuple[int, dict[str, Any]]
+CENTS_MIN = 50
 STATUS_AFTER_CONFIRM = {
     "declined": "requires_payment_method",
     "3ds": "requires_action",
@@ -79,10 +80,13 @@ class Account:
         return error(404, "resource_missing")
 
     def create(self, fields: dict[str, str], key: str) -> Answer:
+        if int(fields["amount"]) < CENTS_MIN:
+            return error(400, "amount_too_small")
         reference = id_for(f"pi_{fields['payment_method']}", key)
         created = {
             "id": reference,
             "amount": int(fields["amount"]),
+            "amount_received": 0,
             "payment_method": fields["payment_method"],
             "status": "requires_confirmation",
             "metadata": {"step": fields["metadata[step]"]},
@@ -99,6 +103,7 @@ class Account:
         made_up = {
             "id": reference,
             "amount": 99_999_999,
+            "amount_received": 99_999_999 if status == "succeeded" else 0,
             "payment_method": card,
             "status": "requires_payment_method" if card == "declined" else status,
             "metadata": {"step": ""},
@@ -122,7 +127,7 @@ class Account:
                 return error(400, "charge_expired_for_capture")
             case "capture", "requires_capture":
                 self.books.capture(reference, once)
-                intent["status"] = "succeeded"
+                intent.update(status="succeeded", amount_received=intent["amount"])
             case "cancel", status if status not in ("succeeded", "canceled"):
                 self.books.release(reference, once)
                 intent["status"] = "canceled"
@@ -133,7 +138,8 @@ class Account:
     def refund(self, intent: dict[str, Any], fields: dict[str, str], key: str) -> Answer:
         if known := self.refunds.get(id_for("re", key)):
             return 200, known
-        left = intent["amount"] - sum(one["amount"] for one in self.refunds_of(intent["id"]))
+        refunded = sum(one["amount"] for one in self.refunds_of(intent["id"]))
+        left = intent["amount_received"] - refunded
         cents = int(fields.get("amount", left))
         if intent["status"] != "succeeded" or not 0 < cents <= left:
             return error(400, "charge_already_refunded")

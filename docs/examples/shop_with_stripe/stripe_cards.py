@@ -17,6 +17,10 @@ CURRENCY = "usd"
 CREATE_KEYS_MAX = 5
 # A PaymentIntent with one of these statuses can still become an authorization.
 UNDECIDED = ("requires_action", "processing")
+# A payment has already succeeded if an order is submitted again after a restore.
+AUTHORIZED = ("requires_capture", "succeeded")
+# With these codes, the customer has the money back, or may get it from the bank.
+REPAID = ("charge_already_refunded", "charge_disputed")
 CANCELLABLE = (
     "requires_payment_method",
     "requires_confirmation",
@@ -53,7 +57,7 @@ class Cards(Service):
         held = self.authorize(call, "", *charge)
         if isinstance(held, Refused):
             return held
-        if held.status != "requires_capture":
+        if held.status not in AUTHORIZED:
             self.cancel(held.reference)
             return Refused("DECLINED", "the bank wants the customer to authenticate")
         return Payment(reference=held.reference, cents=held.cents)
@@ -82,12 +86,16 @@ class Cards(Service):
         return self.intents.retrieve(reference).status
 
     def perform_capture(self, call: Call, reference: str) -> Refused | None:
-        status = self.change(reference, self.intents.capture, "requires_capture")
-        if status == "processing":
+        intent = self.change(reference, self.intents.capture, "requires_capture")
+        if intent.status == "processing":
             raise RuntimeError(f"{reference} is still processing")
-        if status == "canceled":
+        if intent.status == "canceled":
             return Refused("CAPTURE_DECLINED", f"the authorization of {call.reference} has lapsed")
-        return None if status == "succeeded" else Refused("CAPTURE_DECLINED")
+        # Somebody may have captured a part, or refunded, in Stripe's Dashboard.
+        cents = self.cents_kept(intent)
+        if 0 < cents < intent.amount:
+            raise RuntimeError(f"{reference} has paid only {cents} of {intent.amount} cents")
+        return None if cents else Refused("CAPTURE_DECLINED")
 
     def perform_void(self, call: Call, reference: str) -> None:
         self.cancel(reference)
@@ -107,21 +115,30 @@ class Cards(Service):
                 {"idempotency_key": call.idempotency_key},
             )
         except stripe.InvalidRequestError as error:
-            return Refused("REFUND_REJECTED", error.code or "Stripe has rejected the request")
+            if error.code in REPAID:
+                return Refused("REFUND_NOT_DUE", f"{error.code}: do not repay it in another way")
+            return rejection("REFUND_REJECTED", error)
         if made.status in ("failed", "canceled"):
             return Refused("REFUND_FAILED", f"repay {made.id} another way, and resolve the step")
         if made.status != "succeeded":
-            return NotYet(f"{made.id} is {made.status}", retry_after_ms=60_000)
+            return NotYet(f"{made.id} is {made.status}", retry_after_ms=60_000, is_found=True)
         return None
 
     def authorize(self, call: Call, order: str, card: str, cents: int) -> Authorization | Refused:
         reference = self.create(call, order, card, cents)
         if isinstance(reference, Refused):
             return reference
-        status = self.change(reference, self.intents.confirm, "requires_confirmation")
-        if status in ("requires_capture", *UNDECIDED):
+        try:
+            status = self.change(reference, self.intents.confirm, "requires_confirmation").status
+        except stripe.InvalidRequestError as error:
+            # A refused step gets no rollback, and an earlier confirmation may still be on its way.
+            self.cancel(reference)
+            return rejection("PAYMENT_REJECTED", error)
+        if status in (*AUTHORIZED, *UNDECIDED):
             return Authorization(reference=reference, cents=cents, status=status)
-        return Refused("DECLINED")
+        if status == "requires_payment_method":
+            return Refused("DECLINED")
+        return Refused("PAYMENT_REJECTED", f"{reference} is {status}")
 
     def create(self, call: Call, order: str, card: str, cents: int) -> str | Refused:
         """Return the id of the step's PaymentIntent, which holds no money until it is confirmed."""
@@ -138,8 +155,10 @@ class Cards(Service):
                     },
                     {"idempotency_key": f"{call.reference}-create-{number}"},
                 ).id
-            except (stripe.CardError, stripe.InvalidRequestError) as error:
-                return Refused("DECLINED", error.code or "Stripe has rejected the request")
+            except stripe.CardError as error:
+                return rejection("DECLINED", error)
+            except stripe.InvalidRequestError as error:
+                return rejection("PAYMENT_REJECTED", error)
             except stripe.APIError as error:
                 # If Stripe has stored an error for this key, nobody has learned an id to confirm.
                 if error.http_status != 500 or not is_replayed(error):
@@ -155,39 +174,47 @@ class Cards(Service):
         return sorted(references if isinstance(created, Refused) else references | {created})
 
     def cancel(self, reference: str) -> None:
-        status = self.change(reference, self.intents.cancel, *CANCELLABLE)
-        if status != "canceled" and not (status == "succeeded" and self.is_refunded(reference)):
-            raise RuntimeError(f"{reference} cannot be cancelled, because it is {status}")
+        intent = self.change(reference, self.intents.cancel, *CANCELLABLE)
+        is_refunded = intent.status == "succeeded" and not self.cents_kept(intent)
+        if intent.status != "canceled" and not is_refunded:
+            raise RuntimeError(f"{reference} cannot be cancelled, because it is {intent.status}")
 
     def change(
         self, reference: str, act: Callable[[str], stripe.PaymentIntent], *statuses: str
-    ) -> str:
-        """Act on a PaymentIntent if it has one of these statuses, and return its new status.
+    ) -> stripe.PaymentIntent:
+        """Act on a PaymentIntent if it has one of these statuses, and return it as it is now.
 
         The status lets each action happen only once. A stable key would add nothing, and would
         replay a 500 for a day.
         """
-        status = self.intents.retrieve(reference).status
-        if status not in statuses:
-            return status
+        intent = self.intents.retrieve(reference)
+        if intent.status not in statuses:
+            return intent
         try:
-            return act(reference).status
+            return act(reference)
         except stripe.CardError:
-            return "requires_payment_method"
+            return self.intents.retrieve(reference)
         except stripe.InvalidRequestError:
             # Another call may have been faster, or the authorization may have just lapsed.
-            status = self.intents.retrieve(reference).status
-            if status in statuses:
+            intent = self.intents.retrieve(reference)
+            if intent.status in statuses:
                 raise
-            return status
+            return intent
 
     def refunds_of(self, reference: str) -> list[stripe.Refund]:
         return list(self.stripe.refunds.list({"payment_intent": reference}).auto_paging_iter())
 
-    def is_refunded(self, reference: str) -> bool:
-        refunds = self.refunds_of(reference)
-        cents = sum(one.amount for one in refunds if one.status not in ("failed", "canceled"))
-        return cents >= self.intents.retrieve(reference).amount
+    def cents_kept(self, intent: stripe.PaymentIntent) -> int:
+        """Return what Stripe has received for a payment, and has not refunded."""
+        if intent.status != "succeeded":
+            return 0
+        refunds = self.refunds_of(intent.id)
+        refunded = sum(one.amount for one in refunds if one.status not in ("failed", "canceled"))
+        return intent.amount_received - refunded
+
+
+def rejection(code: str, error: stripe.StripeError) -> Refused:
+    return Refused(code, error.code or "Stripe has rejected the request")
 
 
 def is_replayed(error: stripe.StripeError) -> bool:
@@ -211,6 +238,6 @@ async def hold_with_3ds(tx: Tx, cards: Cards, order: str, card: str, cents: int)
         with suppress(WaitTimeout):
             await tx.receive(payment_changed, timeout=timedelta(minutes=5))
         status = await tx.step(cards.query_status, held.reference)
-    if status != "requires_capture":
+    if status not in AUTHORIZED:
         raise Abort("NOT_AUTHENTICATED")
     return Payment(reference=held.reference, cents=cents)

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import psycopg
 
-from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.errors import DefiniteError, not_created_error
 from raytx.orchestrator.storage.postgres.connection import (
     PostgresSql,
     damaged,
@@ -101,6 +101,8 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
     def _begin(self, reader: Reader) -> None:
         if self._kind not in reader.catalog:
             reader.catalog = read_catalog(reader, self._url)
+        if not reader.catalog:
+            raise not_created_error(self._url.text)
         store = find_store(reader.catalog, self._url, self._kind)
         catalog, meta = reader.script_rows(f"{_opening([store])}; {CATALOG}; {store.meta_query}")
         reader.catalog = catalog_in(catalog, self._url)
@@ -147,6 +149,8 @@ def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, StoreSnapshot]]:
 
 def _begin_all(reader: Reader) -> dict[str, StoreSnapshot]:
     before = read_catalog(reader, reader.url)
+    if not before:
+        raise not_created_error(reader.url.text)
     find_store(before, reader.url, LOG_KIND)
     (rows,) = reader.script_rows(f"{_opening(before.values())}; {CATALOG}")
     reader.catalog = catalog_in(rows, reader.url)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from raytx.lending.concurrency.forks import after_silent_fork
 from raytx.orchestrator.errors import config_error
 
 # How long a fork waits for each event loop, and then for the jobs that are running.
@@ -80,6 +81,10 @@ class ForkGate:
     def in_child(self) -> None:
         ForkGate.__init__(self, is_safe=self._is_child_safe)
 
+    def in_silent_child(self) -> None:
+        """Nothing was paused, so the child is safe only if nothing was running."""
+        ForkGate.__init__(self, is_safe=self._is_safe and not (self._jobs or self.loops))
+
     def _pause(
         self, thread: threading.Thread, schedule: Callable[[Callable[[], None]], Any]
     ) -> bool:
@@ -103,3 +108,4 @@ os.register_at_fork(
     after_in_parent=FORK_GATE.in_parent,
     after_in_child=FORK_GATE.in_child,
 )
+after_silent_fork(FORK_GATE.in_silent_child)

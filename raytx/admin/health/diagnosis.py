@@ -19,6 +19,7 @@ RULES = (
     service_rules.breakers,
     service_rules.rate_limits,
     service_rules.thread_queues,
+    service_rules.hung_calls,
     service_rules.own_databases,
     order_rules.overdue,
     deployment_rules.deploying,

@@ -19,7 +19,7 @@ from raytx.admin.number_text import format_duration, plural
 from raytx.admin.transactions.waits import awaited, lock_waiters
 from raytx.deploy.databases.open_votes import database_reports, votes_in
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import THREAD_POOL, USE_PLAIN_HANDLERS
+from raytx.orchestrator.retry import GIVE_SDK_TIMEOUT, THREAD_POOL, USE_PLAIN_HANDLERS
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.wire.sends import OWN_SERVICE
@@ -61,6 +61,15 @@ def thread_queues(observed: Observed) -> Iterator[Advice]:
         if actor.queues_for_threads:
             yield warning(
                 f"service {actor.role}: calls are waiting for {THREAD_POOL}", USE_PLAIN_HANDLERS
+            )
+
+
+def hung_calls(observed: Observed) -> Iterator[Advice]:
+    for actor in observed.actors:
+        for place, count in actor.hung_calls.items():
+            yield warning(
+                f"service {actor.role} has {plural(count, 'hung thread')} in {place}",
+                f"{GIVE_SDK_TIMEOUT}, or such threads can take all slots of outside_calls_max",
             )
 
 

@@ -5,12 +5,12 @@ service of every in-process deployment must therefore make its calls on that sam
 """
 
 import asyncio
-import os
 import threading
 from contextlib import suppress
 
 from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread, stop_after_cleanup
 from raytx.actors.runtime.providers.thread_jobs import track_jobs
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.app_code.threads import interrupt_thread
 from raytx.orchestrator.application.app_loop import lend_app_loop, return_app_loop
 from raytx.orchestrator.rpc.service_pools import ServiceExecutor
@@ -76,4 +76,4 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
 
 CALLS = AppLoopThread()
 # Threads do not survive a fork.
-os.register_at_fork(after_in_child=CALLS.__init__)  # type: ignore[misc]
+after_fork(CALLS.__init__)  # type: ignore[misc]

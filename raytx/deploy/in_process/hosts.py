@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import os
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 from raytx.deploy.connection.attachment import Deployment, app_to_start
 from raytx.deploy.in_process.host import Host
 from raytx.deploy.in_process.loop import LIFETIME
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.application.app import App, load_app, same_app
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
@@ -150,5 +150,5 @@ class _Hosts:
 
 
 _HOSTS = _Hosts()
-os.register_at_fork(after_in_child=_HOSTS.leave_to_parent)
+after_fork(_HOSTS.leave_to_parent)
 atexit.register(_HOSTS.stop_all)

@@ -10,6 +10,7 @@ import os
 import threading
 from pathlib import Path
 
+from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.storage.system import keep_read_lock
 
 # The bytes that every user of a database keeps locked, as (start, length), by the file's suffix.
@@ -45,4 +46,4 @@ class LockKeeper:
 
 
 LOCK_KEEPER = LockKeeper()
-os.register_at_fork(after_in_child=LOCK_KEEPER.__init__)  # type: ignore[misc]
+after_fork(LOCK_KEEPER.__init__)  # type: ignore[misc]

@@ -4,7 +4,6 @@ It counts its own looks instead of reading a clock. A process that was suspended
 frozen or simulated, therefore blames no server.
 """
 
-import os
 import threading
 import weakref
 from collections.abc import Callable, Hashable, Sequence
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from ..concurrency.forks import after_fork, notice_fork
 from .activity import Activity
 from .routes import Route
 from .sockets import DriverSocket, Traffic
@@ -68,6 +68,7 @@ class Watch:
         self._traffic = Traffic()
         # The bytes that had been sent before the latest answer, at the least.
         self._answered_bytes = 0
+        notice_fork()
         _watcher.add(self)
 
     def identify(self, row: Sequence[object]) -> None:
@@ -265,5 +266,4 @@ def _start(work: Callable[[], None], name: str) -> bool:
 
 
 _watcher: Final = _Watcher()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_watcher.reset)
+after_fork(_watcher.reset)

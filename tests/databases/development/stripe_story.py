@@ -139,9 +139,11 @@ class StripeStory:
         if secret := response.json().get("client_secret"):
             reference = secret.partition("_secret_")[0]
             intent = self.stripe("authenticate", reference=reference, success=authenticates)
+            # The webhook may come before or after the page posts the order again.
+            if int(name[1:]) % 2:
+                self.send_webhook(intent)
+            assert not self.post("/orders", **purchase).json().get("client_secret")
             self.send_webhook(intent)
-            self.send_webhook(intent)
-            until(lambda: not self.post("/orders", **purchase).json().get("client_secret"))
         return self.post("/orders", **purchase).is_success
 
     def shop(self, number):

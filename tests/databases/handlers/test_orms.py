@@ -8,7 +8,14 @@ from typing import NamedTuple
 
 import psycopg
 import pytest
-from django.db import IntegrityError, close_old_connections, connections, models, transaction
+from django.db import (
+    IntegrityError,
+    close_old_connections,
+    connections,
+    models,
+    router,
+    transaction,
+)
 from django.db.models.signals import post_save
 from django.utils.functional import lazy
 from django.utils.safestring import mark_safe
@@ -203,6 +210,25 @@ def test_a_misuse_of_django_fails_its_step_and_changes_nothing(shop, caplog, mis
     assert words in message
     assert "Failing row" not in message + caplog.text
     assert shop.balances() == [100, 100]
+
+
+def test_a_router_that_reads_from_a_replica_is_named_and_its_remedy_works(shop, monkeypatch):
+    class ReplicaRouter:
+        is_fixed = False
+
+        def db_for_read(self, model, **_):
+            return "east" if self.is_fixed and connections["east"].in_atomic_block else "west"
+
+    async def order(tx):
+        await tx.step("east.add", (0, 1), prepare_retry=ONCE)
+
+    monkeypatch.setitem(vars(router), "routers", [ReplicaRouter()])
+    shop.east.also = lambda _: account_model().objects.count()
+    message = shop.run(order).message
+    assert "ReplicaRouter sends reads to a replica" in message
+    assert "connections['east'].in_atomic_block" in message
+    ReplicaRouter.is_fixed = True
+    assert shop.run(order).committed
 
 
 def test_an_unknown_alias_is_refused_at_the_start(shop):

@@ -21,6 +21,7 @@ from raytx import (
     Call,
     Event,
     Flow,
+    NotYet,
     Operator,
     Refused,
     Service,
@@ -62,6 +63,7 @@ class ForgetfulWallet(Service):
         self.answers = {}
         self.effects = []
         self.calls = 0
+        self.pending = None
         self.reached = []
         # The kind of call whose connection is refused.
         self.refusing = ""
@@ -95,8 +97,9 @@ class ForgetfulWallet(Service):
     async def rollback_pay(self, call: Call, sale: Sale, result: None) -> None:
         self.serve("rollback", call, sale)
 
-    async def perform_bonus(self, call: Call, sale: Sale) -> None:
+    async def perform_bonus(self, call: Call, sale: Sale) -> NotYet | None:
         self.serve("perform", call, sale)
+        return self.pending
 
     async def ask_top_up(self, sale: Sale) -> None:
         self.serve("prepare", SimpleNamespace(idempotency_key="top-up"), sale)
@@ -213,9 +216,9 @@ class WalletShop:
         self.run("raytx resume --service wallet")
 
     def has_running_calls(self):
-        refusals = wallet.refusals
+        before = wallet.refusals + wallet.calls
         time.sleep(0.3)
-        return wallet.refusals > refusals
+        return wallet.refusals + wallet.calls > before
 
     def start_from_backup(self, after_hours):
         self.client._close_and_log(0)
@@ -450,6 +453,20 @@ def test_calls_that_never_left_do_not_age_their_keys(shop, kind, is_down):
     shop.wait_until_ended()
     with closing(place_at(shop.data).read_service("wallet")) as store:
         assert store.rows("SELECT * FROM calls") == []
+
+
+@pytest.mark.parametrize("is_found", [False, True])
+@pytest.mark.parametrize("is_down", [False, True])
+def test_only_polls_that_look_their_operation_up_outlast_its_key(shop, is_found, is_down):
+    wallet.pending = NotYet(is_found=is_found)
+    shop.client.start(buy, Sale(), key="o1").answer(WAIT_S)
+    until(lambda: wallet.reached.count("perform") > 1 and "COMMITTED" in shop.step_states("o1"))
+    shop.pause_and_pass_hours(7, is_down=is_down)
+    wallet.pending = None
+    if is_found:
+        shop.wait_until_ended()
+    else:
+        until(shop.parked, [FORGOTTEN])
 
 
 def test_an_outage_does_not_hide_an_earlier_call(shop):

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from postgres_storage.postgres_log import PostgresLog
 from raytx import DefiniteError
 from raytx.cli.main import cli
+from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.histories import enter_history
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
@@ -140,3 +141,14 @@ def test_unrelated_tables_can_be_created_and_dropped_in_the_schema(postgres_url)
             sql.script(statement)
         with closing(place.open_log("run")) as tables:
             assert tables.epoch == epoch
+
+
+@pytest.mark.parametrize("engine", ["directory", "postgresql"])
+def test_a_log_that_does_not_exist_yet_is_a_temporary_condition(engine, request, tmp_path):
+    place = place_at(tmp_path if engine == "directory" else request.getfixturevalue("postgres_url"))
+    with pytest.raises(IndefiniteError, match="no transaction log yet") as early:
+        place.read_log()
+    assert early.value.should_repeat
+    place.prepare()
+    place.create_stores([])
+    place.read_log().close()

@@ -14,21 +14,34 @@ from polling import WAIT_S
 from system.deploy.small_deployment import SmallDeployment
 
 HEAD = """
-import concurrent.futures, multiprocessing, os, sys, threading, time
+import concurrent.futures, ctypes, multiprocessing, os, sys, threading, time
 from raytx import IndefiniteError, connect
 
 BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
 def place(key):
     return client.submit("open_books", BOOKS, key=str(key)).outcome(10).committed
 
-def child(work):
-    pid = os.fork()
+# uWSGI forks like this, without Python's hooks.
+silent_fork = ctypes.PyDLL(None).fork
+
+def child(work, fork=os.fork):
+    pid = fork()
     if pid == 0:
         os._exit(0 if work() else 1)
     return os.waitpid(pid, 0)[1] == 0
 """
 PROGRAMS = {
     "os.fork": "ok = child(lambda: place('c')) and place('p')",
+    "a silent fork": "ok = place('a') and child(lambda: place('c'), silent_fork) and place('p')",
+    "threads after a silent fork": """
+def in_threads():
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        return all(pool.map(place, range(8)))
+ok = child(in_threads, silent_fork) and place('p')
+""",
+    "a close after a silent fork": """
+ok = child(lambda: client.close() is None, silent_fork) and place('p')
+""",
     "a pool of processes": """
 with multiprocessing.get_context('fork').Pool(2) as pool:
     ok = all(pool.map(place, range(8))) and place('p')

@@ -71,11 +71,108 @@ assert cards.perform_refund(call, Payment(reference=reference, cents=100)) is No
 cards.perform_void(call, reference)
 """
 
+# What Stripe or its Dashboard may do, and the fake does not do by itself.
+SURPRISES = """
+import pytest
+from raytx import Call
+from raytx.testing import load_project
+
+load_project()
+
+from shop import fake_stripe
+from shop.messages import Payment
+from shop.stripe_cards import Cards
+
+CALL = Call("key", "request", 1, "transaction", "step")
+
+
+@pytest.fixture
+def account(monkeypatch):
+    account = fake_stripe.Account()
+    monkeypatch.setattr(fake_stripe, "Account", lambda: account)
+    return account
+
+
+@pytest.fixture
+def held(account):
+    return Cards().prepare_hold(CALL, ("visa", 4_000)).reference
+
+
+def refund(reference, cents):
+    return Cards().perform_refund(CALL, Payment(reference=reference, cents=cents))
+
+
+def test_a_partial_capture_is_no_payment(account, held):
+    account.intents[held].update(status="succeeded", amount_received=500)
+    with pytest.raises(RuntimeError, match="only 500 of 4000"):
+        Cards().perform_capture(CALL, held)
+    with pytest.raises(RuntimeError, match="cannot be cancelled"):
+        Cards().perform_void(CALL, held)
+    assert refund(held, 500) is None
+    assert Cards().perform_capture(CALL, held).code == "CAPTURE_DECLINED"
+    Cards().perform_void(CALL, held)
+
+
+def test_the_repeat_of_a_paid_order_keeps_its_payment(held):
+    assert Cards().perform_capture(CALL, held) is None
+    assert Cards().prepare_hold(CALL, ("visa", 4_000)).reference == held
+
+
+def test_an_amount_below_the_minimum_is_no_decline(account):
+    assert Cards().prepare_hold(CALL, ("visa", 49)).code == "PAYMENT_REJECTED"
+
+
+def test_a_rejected_confirmation_is_refused_and_cannot_take_effect_later(account):
+    change = account.change
+    rejected = fake_stripe.error(400, "payment_method_unexpected_state")
+    account.change = lambda one, action: rejected if action == "confirm" else change(one, action)
+    assert Cards().prepare_hold(CALL, ("visa", 4_000)).code == "PAYMENT_REJECTED"
+    assert [one["status"] for one in account.intents.values()] == ["canceled"]
+
+
+@pytest.mark.parametrize("code", ["charge_disputed", "charge_already_refunded"])
+def test_nobody_is_told_to_repay_twice(account, held, code):
+    account.refund = lambda *_: fake_stripe.error(400, code)
+    assert refund(held, 100).code == "REFUND_NOT_DUE"
+
+
+def test_a_pending_refund_needs_no_key(account, held):
+    Cards().perform_capture(CALL, held)
+    refund(held, 100)
+    (made,) = account.refunds.values()
+    made["status"] = "pending"
+    account.refund = None
+    assert refund(held, 100).is_found
+"""
+ROUTES = """
+from types import SimpleNamespace
+
+import pytest
+import stripe
+from fastapi.testclient import TestClient
+
+from raytx.testing import load_project
+
+load_project()
+
+from shop import api
+
+
+@pytest.mark.parametrize("found", [{}, {"metadata": None}, {"metadata": {}}])
+def test_an_event_about_something_else_is_accepted(monkeypatch, found):
+    event = SimpleNamespace(id="evt", to_dict=lambda: {"data": {"object": found}})
+    monkeypatch.setenv("STRIPE_WEBHOOK_SECRET", "unused")
+    monkeypatch.setattr(stripe.Webhook, "construct_event", lambda *_: event)
+    response = TestClient(api.api).post("/stripe-events", headers={"Stripe-Signature": "x"})
+    assert response.status_code == 204
+"""
+
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
 
 
 def test_the_shop_passes_its_own_tests(tmp_path):
     with shell_with_stripe(tmp_path, has_3ds=False) as shell:
+        (shell.folder / "tests/test_surprises.py").write_text(SURPRISES)
         assert " passed" in shell.run("pytest")
         shell.run("raytx test --strict --only contract --seconds 5")
         (shell.folder / "without_books.py").write_text(WITHOUT_BOOKS)
@@ -85,5 +182,6 @@ def test_the_shop_passes_its_own_tests(tmp_path):
 def test_the_shop_takes_3d_secure_and_passes_a_type_check(tmp_path):
     with shell_with_stripe(tmp_path, has_3ds=True) as shell:
         (shell.folder / "tests/test_stripe.py").write_text(SCENARIOS)
-        assert "9 passed" in shell.run("pytest tests/test_stripe.py")
+        (shell.folder / "tests/test_routes.py").write_text(ROUTES)
+        assert "12 passed" in shell.run("pytest tests/test_stripe.py tests/test_routes.py")
         shell.run("mypy --check-untyped-defs shop")

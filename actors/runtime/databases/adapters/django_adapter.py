@@ -16,7 +16,7 @@ from types import MethodType
 from typing import Any, Final, NoReturn
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
+from django.db import connections, router
 from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError
 
@@ -178,8 +178,15 @@ def refuse_after_return() -> NoReturn:
 
 
 def _refuse(service: Any, alias: str) -> NoReturn:
+    own = service.alias
+    problem = f"service {service.name!r} may use only the database alias {own!r}, because"
+    readers = [type(one).__name__ for one in router.routers if hasattr(one, "db_for_read")]
+    advice = f"pass using={own!r}, or give {alias!r} a DjangoService of its own"
+    if readers:
+        advice = (
+            f"if the router {' or '.join(readers)} sends reads to a replica, let its db_for_read "
+            f"return {own!r} while connections[{own!r}].in_atomic_block is true; otherwise {advice}"
+        )
     raise TransactionManagementError(
-        f"service {service.name!r} may use only the database alias {service.alias!r}, because "
-        f"changes to {alias!r} would commit at once: pass using={service.alias!r}, or give "
-        f"{alias!r} a DjangoService of its own"
+        f"{problem} {alias!r} is outside the step's transaction: {advice}"
     )

@@ -1,13 +1,21 @@
 import os
 
 import dj_database_url
+import django
 
 SECRET_KEY = os.environ["SECRET_KEY"]
 ALLOWED_HOSTS = os.environ.get("ALLOWED_HOSTS", "localhost,127.0.0.1").split(",")
 DATABASES = {"default": dj_database_url.config() | {"ATOMIC_REQUESTS": True}}
 RAYTX_DATA = os.environ.get("RAYTX_DATA", "raytx-data")
-EMAIL_BACKEND = os.environ.get("EMAIL_BACKEND", "django.core.mail.backends.smtp.EmailBackend")
-EMAIL_TIMEOUT = 8
+
+SMTP = "django.core.mail.backends.smtp.EmailBackend"
+mail_backend = os.environ.get("EMAIL_BACKEND", SMTP)
+if django.VERSION >= (6, 1):
+    mail_options = {"host": "localhost", "timeout": 8} if mail_backend == SMTP else {}
+    MAILERS = {"default": {"BACKEND": mail_backend, "OPTIONS": mail_options}}
+else:
+    EMAIL_BACKEND = mail_backend
+    EMAIL_TIMEOUT = 8
 
 ROOT_URLCONF = "config.urls"
 STATIC_URL = "static/"

@@ -83,6 +83,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "RateLimit(calls_per_s=",
         ),
         (
+            {"actors": [actor(hung_calls={"prepare_pay (cards.py, line 7)": 3})]},
+            "warn",
+            "3 hung threads in prepare_pay (cards.py, line 7)",
+            "a timeout",
+        ),
+        (
             {"actors": [actor(queues_for_threads=True)]},
             "warn",
             "calls are waiting for the small thread pool of asyncio.to_thread",

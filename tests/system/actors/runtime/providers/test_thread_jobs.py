@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from polling import WAIT_S, async_until
 from raytx import Call, Service
 from raytx.actors.runtime.providers import last_requests, thread_jobs
-from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallThread
+from raytx.actors.runtime.providers.async_calls import CALLS_AT_ONCE_MAX, AsyncCalls, CallThread
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
 from raytx.deploy.in_process.external_calls import AppLoopThread
@@ -94,7 +94,7 @@ def thread(request):
 @pytest.fixture
 def events(monkeypatch):
     logged = []
-    for module in "async_calls", "last_requests":
+    for module in "async_calls", "last_requests", "hung_calls":
         monkeypatch.setattr(
             f"raytx.actors.runtime.providers.{module}.log_event",
             lambda event, **_: logged.append(event),
@@ -130,6 +130,45 @@ async def test_a_hung_thread_delays_the_rollback_for_a_limited_time(
     await async_until(lambda: sdk.answers)
     assert sdk.happened == ["begun", "refunded", "refunded"]
     assert events.count("thread_outlives_step") == 1
+
+
+@pytest.mark.parametrize("operation", ["plain", "to_thread"])
+async def test_a_step_leaves_only_two_hung_threads_and_they_are_named(
+    sdk, thread, events, operation
+):
+    calls = sdk.calls_on(thread)
+    for attempt in range(1, 5):
+        calls.start(work(Kind.PREPARE, operation))
+        await async_until(lambda: len(sdk.failures), attempt)
+    assert sdk.happened == ["begun"] * 2
+    line = "in charge: self.go.wait(WAIT_S))"
+    assert all(line in handled.reply.message for handled in sdk.failures)
+    await async_until(lambda: list(calls.hung.report().values()), [2])
+    (place,) = calls.hung.report()
+    assert place.startswith(f"prepare_{operation} (")
+    assert place.endswith(line)
+    assert events.count("call_hangs") == 2
+    sdk.go.set()
+    await async_until(calls.hung.report, {})
+    calls.start(work(Kind.PREPARE, operation))
+    await async_until(lambda: sdk.answers)
+
+
+async def test_a_step_whose_rollback_hangs_too_fills_only_two_slots(thread, monkeypatch):
+    def hang(self, call: Call, request: Nothing, result: None) -> None:
+        self.charge()
+
+    monkeypatch.setattr(SlowSdk, "rollback_plain", hang)
+    sdk = SlowSdk()
+    calls = sdk.calls_on(thread)
+    slots = calls._queues._slots
+    for attempt, kind in enumerate([Kind.PREPARE] * 3 + [Kind.ROLLBACK] * 3, 1):
+        calls.start(work(kind, "plain"))
+        await async_until(lambda: len(sdk.failures), attempt)
+        assert slots._all_free == CALLS_AT_ONCE_MAX - min(attempt, 2)
+    assert len(sdk.happened) == 4
+    sdk.go.set()
+    await async_until(lambda: slots._all_free, CALLS_AT_ONCE_MAX)
 
 
 async def test_closing_does_not_wait_for_the_thread(sdk):
