@@ -64,10 +64,10 @@ def test_a_doubled_submit_may_commit_after_its_first_copy_was_rejected() -> None
     pass_until(has_occurred, "order", options, first=132)
 
 
-def test_a_forgotten_key_may_begin_another_transaction_while_appends_are_doubled() -> None:
+def test_a_spent_key_may_be_refused_while_appends_are_doubled() -> None:
     def has_occurred(cluster):
-        keys = [one.begun.key for one in cluster.ended.values()]
-        return has_doubled_append(cluster) and len(set(keys)) < len(keys)
+        codes = {answer.outcome.code for answer in cluster.answers}
+        return has_doubled_append(cluster) and "E_KEY_SPENT" in codes
 
     options = Options(
         transactions=3, repeat=1.0, double=0.4, late=0.2, late_ms=4_000, retention_ms=1_000

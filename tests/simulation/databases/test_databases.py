@@ -127,7 +127,7 @@ def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(mon
     late = instead(
         _RestoredCluster,
         "resubmit",
-        lambda real, begun: real.__self__.plan(10_000, lambda: real(begun)),
+        lambda real, begun, **how: real.__self__.plan(10_000, lambda: real(begun, **how)),
     )
     schedules = runs(**LOG_RESTORED, retention_ms=1_000, slow_disk_ms=1_500, spread_ms=400)
     with late:

@@ -135,7 +135,7 @@ def _cancel(work):
     ("owner", "name", "wrong", "sign"),
     [
         (loss_advice, "if_served", _cancel, "is voided"),
-        (loss_advice, "KEYS_KEPT_MS", 3 * DAY_MS, "twice, although"),
+        (loss_advice, "trusted_ms", lambda _: 3 * DAY_MS, "twice, although"),
         (LastLoss, "is_in_doubt", lambda *_: False, "twice, although"),
     ],
 )

@@ -1,7 +1,6 @@
 """Bugs that are planted in the rules for restores, and that the schedules must find."""
 
 from functools import partial
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -12,10 +11,8 @@ from raytx.orchestrator.core.recovery.lost_commits import LostCommits
 from raytx.orchestrator.core.recovery.repeats import Repeats
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.orchestrator.wire.records import Begun
 from raytx.testing import Options
 from raytx.testing.simulation.operations import immediate_charges, restore
-from raytx.testing.simulation.operations.orders import lineage_of
 from raytx.testing.simulation.operations.payments import Payments
 from simulation import repeats
 from simulation.planted import BEGUN_WRITES
@@ -110,10 +107,14 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
     options = Options(
         transactions=2, first_example=books, spread_ms=3_000, phase_ms=500, restore_after_ms=60_000
     )
-    with patch.object(LostCommits, "_may_repeat_call", lambda *_: False):
+    # The repeat's keys protect it even if it is not parked.
+    unparked = patch.object(LostCommits, "_may_repeat_call", lambda *_: False)
+    with unparked, patch.object(Repeats, "identity_of", lambda *_: ""):
         runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
         run = next(run for run in runs if run.violation)
-    assert "is charged twice" in run.violation.text
+    assert "charge twice" in run.violation.text
+    with unparked:
+        assert simulator().run(run.seed, options).violation is None
     assert simulator().run(run.seed, options).violation is None
 
 
@@ -146,23 +147,3 @@ def test_a_receipt_that_is_named_after_its_input_is_found() -> None:
         run = next(run for run in runs if run.violation)
     assert "commits twice" in run.violation.text
     assert simulator().run(run.seed, options).violation is None
-
-
-@pytest.mark.parametrize(("is_forgotten", "order"), [(True, "3-again"), (False, "1-lost")])
-def test_a_repeated_key_names_the_lost_order_until_the_log_forgets_the_repeat(is_forgotten, order):
-    """A caller that gets no answer for longer than the retention period begins a new order."""
-
-    def stored(transaction):
-        begun = Begun(transaction, "key", 0, b"", "payout", 1, b"", 0, 0, 0)
-        return SimpleNamespace(begun=begun)
-
-    ended = {transaction: stored(transaction) for transaction in ("2-repeat", "3-again")}
-    log = SimpleNamespace(transactions={} if is_forgotten else ended)
-    cluster = SimpleNamespace(
-        ended=ended,
-        repeated={"key": "1-lost"},
-        served_log=lambda: log,
-        stores=SimpleNamespace(read_log=lambda: log),
-    )
-    assert lineage_of(cluster, "2-repeat") == "1-lost"
-    assert lineage_of(cluster, "3-again") == order

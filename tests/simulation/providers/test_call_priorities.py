@@ -117,7 +117,9 @@ def test_a_rejection_delays_others_only_if_the_app_says_so(fault: str, limit, ot
     ("flow", "deadline_ms"), [("buy", 0), ("buy", 3_000), ("buy", 61_000), ("hurried", 0)]
 )
 def test_a_hung_call_is_repeated_in_time(fault: str, flow: str, deadline_ms: int) -> None:
-    scenario = shop(Acquirer()).submitted(flow, {"number": 0}, deadline_ms=deadline_ms)
+    scenario = shop(Acquirer(call_ms_max=1_000)).submitted(
+        flow, {"number": 0}, deadline_ms=deadline_ms
+    )
     scenario.provider("cards", fault).expect("COMMITTED")
 
 

@@ -300,9 +300,7 @@ def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
         before = first_answers.setdefault(answer.key, answer)
         first = before.outcome.transaction
         then = outcome.transaction
-        # Ignore purged transactions. After the retention period a key begins a new transaction,
-        # while the outcome of the old transaction may still be on its way to a caller.
-        if first != then and first in log.transactions and then in log.transactions:
+        if first != then:
             yield Guarantee.KEPT, f"{answer.key} got the outcome of {first}, then of {then}"
 
 

@@ -65,15 +65,7 @@ def first_ancestor(cluster: SimulatedCluster, transaction: str) -> str:
 
 def _submitted_order(cluster: SimulatedCluster, begun: Begun) -> str:
     """Return the lost transaction that a caller repeats with this one, or else this one."""
-    lost = cluster.repeated.get(begun.key)
-    if lost is None:
-        return begun.transaction
-    for other, stored in cluster.ended.items():
-        is_earlier_repeat = stored.begun.key == begun.key and lost < other < begun.transaction
-        # After the retention period, a key begins a new order, just as it does without a restore.
-        if is_earlier_repeat and other not in cluster.stores.read_log().transactions:
-            return begun.transaction
-    return lost
+    return cluster.repeated.get(begun.key, begun.transaction)
 
 
 def _place_of(cluster: SimulatedCluster, call: SubflowCall) -> str:
