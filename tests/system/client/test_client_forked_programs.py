@@ -39,6 +39,13 @@ def in_threads():
         return all(pool.map(place, range(8)))
 ok = child(in_threads, silent_fork) and place('p')
 """,
+    "an exit after a silent fork": """
+client.transactions().answer()
+pid = silent_fork()
+if pid == 0:
+    sys.exit(0 if place('c') else 1)
+ok = os.waitpid(pid, 0)[1] == 0 and place('p')
+""",
     "a close after a silent fork": """
 ok = child(lambda: client.close() is None, silent_fork) and place('p')
 """,
