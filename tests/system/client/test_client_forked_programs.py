@@ -15,6 +15,7 @@ from system.deploy.small_deployment import SmallDeployment
 
 HEAD = """
 import concurrent.futures, ctypes, multiprocessing, os, sys, threading, time
+from contextlib import suppress
 from raytx import IndefiniteError, connect
 
 BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
@@ -40,7 +41,8 @@ def in_threads():
 ok = child(in_threads, silent_fork) and place('p')
 """,
     "an exit after a silent fork": """
-client.transactions().answer()
+with suppress(IndefiniteError):
+    client.transactions().answer()
 pid = silent_fork()
 if pid == 0:
     sys.exit(0 if place('c') else 1)
