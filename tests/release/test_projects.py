@@ -49,11 +49,14 @@ def test_development_continues_with_its_data(project):
     assert lost(json.loads(project.with_name("found.json").read_text()), listed(project)) == []
     with dev_terminal(project) as dev:
         dev.expect(RUNNING)
-        assert [dev.http("GET", path).status_code for path in ("/transactions", "/docs", "/openapi.json")] == [200] * 3
+        assert [
+            dev.http("GET", path).status_code
+            for path in ("/transactions", "/docs", "/openapi.json")
+        ] == [200] * 3
         # Exactly 93 lamps are left, unless the opening or the schema has run again.
         buy(dev, "rest", "visa", 93, "committed")
         buy(dev, "beyond", "visa", 1, "aborted")
         until(lambda: run(project, *RAYTX, "query", "loyalty", "points", '"ada"'), ["30"])
         assert "audit ok" in run(project, *RAYTX, "audit")
         assert "--fresh" not in dev.text
-        assert "warning" not in dev.text
+        assert dev.text.count("warning") == dev.text.count("from data format") == 1

@@ -71,6 +71,8 @@ def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
     shell.follow("cp -a", {"/backups/": "", "/srv/shop/": ""})
     shell.run("raytx up --in-process")
     assert "lost window" in shell.follow("raytx reconcile\n")
+    unknown = {"REFERENCE": f"{'f' * 32}-charge"}
+    assert "no order has this reference" in shell.follow("--refunded REFERENCE", unknown)
     assert "is closed" in shell.follow("reconcile --close")
     assert "4711" in shell.run("raytx acts --json --data orders-restored")
 

@@ -1,23 +1,19 @@
 """The Django guide shows its project's code, and its commands work, also under other servers."""
 
-import os
 import re
 import signal
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx2
 import pytest
 
-from child_processes import ChildProcess
-from manual import ROOT, block_with, blocks
-from manual_shell import Shell, shows
+from manual import ROOT, blocks
+from manual_shell import shows
 from polling import WAIT_S, until
-from raytx.testing.postgres_server import PostgresServer
 from signals import send_signal
+from system.docs.django_project import PAGE, commands, prepare, private_server, project_shell, start  # noqa: F401 - fixtures
 
-PAGE = (ROOT / "docs/how-to/django.md").read_text()
 EXAMPLES = ROOT / "docs/examples"
 PROJECT = EXAMPLES / "django_shop"
 WRONG_FORMS = """
@@ -41,11 +37,6 @@ def test_the_holder_is_named(orders, flow):
 """
 
 
-def commands(fragment):
-    entries = re.split(r"(?m)^\$ ", block_with(fragment, PAGE))[1:]
-    return [entry.partition("\n")[::2] for entry in entries]
-
-
 def test_the_page_shows_the_files_of_the_project():
     for block in (*blocks("py", PAGE), *blocks("toml", PAGE)):
         name, text = block.removeprefix("# ").split("\n", 1)
@@ -59,31 +50,6 @@ def test_the_flows_are_those_of_the_shop():
         ]
 
     assert flows_of(PROJECT) == flows_of(EXAMPLES / "shop")
-
-
-@pytest.fixture
-def shell(postgres_installed, tmp_path):
-    (tmp_path / "clone").mkdir()
-    with Shell(tmp_path / "clone", has_examples=False) as shell:
-        _, (create, _) = commands("raytx new")
-        shell.run(create)
-        shell.folder = tmp_path / "django-shop"
-        yield shell
-
-
-@pytest.fixture
-def server(shell):
-    started = shell.enter_context(PostgresServer(fsync="off"))
-    shell.environment |= {"PGHOST": os.fspath(started.directory), "PGUSER": "postgres"}
-    return started
-
-
-def prepare(shell):
-    """Run the commands before `raytx up`, and return the others."""
-    entries = commands("$ createdb")
-    while not entries[0][0].startswith("raytx up"):
-        shell.run(entries.pop(0)[0])
-    return entries
 
 
 @pytest.mark.slow
@@ -118,20 +84,6 @@ def test_without_the_option_the_error_names_it(shell):
     shell.run("export DATABASE_URL=postgresql://127.0.0.1:1/dev $(cat dev.env)")
     options = "-o raytx_project=false --ds config.settings -k lost_answer"
     assert "set raytx_project = true" in shell.run(f"pytest {options}; test $? = 1")
-
-
-def start(shell, command):
-    with (shell.folder / "output.txt").open("a") as output:
-        process = ChildProcess(
-            command.split(),
-            cwd=shell.folder,
-            env=shell.environment,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-        )
-    shell.enter_context(process)
-    shell.callback(process.terminate)
-    return process
 
 
 @pytest.mark.slow

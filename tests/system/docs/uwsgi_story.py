@@ -12,7 +12,7 @@ import pytest
 
 from polling import WAIT_S, until
 from signals import send_signal
-from system.docs.test_django_guide import prepare, server, shell, start  # noqa: F401 - fixtures
+from system.docs.django_project import prepare, private_server, project_shell, start  # noqa: F401 - fixtures
 
 ORDERS = 60
 POOL_SIZE = 4
@@ -44,7 +44,7 @@ def append(file, text):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", DATABASE_OPTIONS)
-def test_uwsgi_serves_orders_and_no_connection_is_left(shell, server, kind):  # noqa: F811
+def test_uwsgi_serves_orders_and_no_connection_is_left(shell, server, kind):
     def sql(statement):
         return shell.run(f'psql -At django_shop -c "{statement}"').strip()
 
