@@ -4,7 +4,6 @@ In each run, a shop takes a burst of orders. Its clock then skips ahead until th
 it takes one order at a time while the purge turns them into spent keys.
 """
 
-import sqlite3
 import time
 from contextlib import ExitStack, closing
 from functools import partial
@@ -17,6 +16,7 @@ from benchmarks.ageing import ENGINES, PURGE_EVERY_S
 from benchmarks.paired_runs import Figures, compare, parser_for, say
 from raytx import Handle
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.transaction_log.reader import LogReader
 from tests.aged_shop import PATIENCE_S, AgedShop
 
@@ -41,7 +41,7 @@ def fill(shop: AgedShop, keys: int) -> float:
         shop.server.sql("VACUUM ANALYZE raytx.raytx_spent_keys")
         shop.server.sql("CHECKPOINT")
     else:
-        with closing(sqlite3.connect(Path(shop.data, "log", "log.sqlite"))) as log, log:
+        with closing(REAL_FILES.connect(Path(shop.data, "log", "log.sqlite"), "rw")) as log:
             log.execute("PRAGMA cache_size = -1000000")
             log.execute(_FILL_SQLITE, [keys])
     return (shop.stored_bytes() - before) / keys
