@@ -35,6 +35,27 @@ def test_the_holder_is_named(orders, flow):
         assert holder in pending.value.message
         assert holder in handle.outcome().message
 """
+MAIL_FAILURES = """
+from smtplib import SMTPDataError, SMTPRecipientsRefused
+from unittest.mock import patch
+
+import pytest
+from raytx import Call
+from shop.app import a_purchase, mail
+
+def confirm(error):
+    with patch("django.core.mail.EmailMessage.send", side_effect=error):
+        return mail.perform_confirm(Call("key", "request", 1, "id", "step"), a_purchase(1))
+
+@pytest.mark.parametrize(
+    "error_of",
+    [lambda code: SMTPDataError(code, b""), lambda code: SMTPRecipientsRefused({"a": (code, b"")})],
+)
+def test_only_a_temporary_failure_is_repeated(error_of):
+    assert confirm(error_of(550)).code == "MAIL_REJECTED"
+    with pytest.raises(OSError):
+        confirm(error_of(451))
+"""
 
 
 def test_the_page_shows_the_files_of_the_project():
@@ -77,6 +98,12 @@ def test_the_project_passes_raytx_test(shell):
 def test_a_wait_inside_a_transaction_ends_with_the_holder_of_the_lock(shell):
     (shell.folder / "tests/test_wrong.py").write_text(WRONG_FORMS)
     assert "2 passed" in shell.run("pytest -n 2 tests/test_wrong.py")
+
+
+@pytest.mark.slow
+def test_a_permanent_failure_of_a_mail_is_not_repeated(shell):
+    (shell.folder / "tests/test_mail.py").write_text(MAIL_FAILURES)
+    assert "2 passed" in shell.run("pytest tests/test_mail.py")
 
 
 @pytest.mark.slow

@@ -60,7 +60,9 @@ def test_uwsgi_serves_orders_and_no_connection_is_left(shell, server, kind):
     append(shell.folder / "shop/mail.py", READING_MAIL)
     append(shell.folder / "config/settings.py", f'DATABASES["default"] |= {DATABASE_OPTIONS[kind]}')
     port = shell.new_port()
-    http = shell.enter_context(httpx2.Client(timeout=WAIT_S, trust_env=False))
+    # uWSGI closes each connection without saying so.
+    limits = httpx2.Limits(max_keepalive_connections=0)
+    http = shell.enter_context(httpx2.Client(timeout=WAIT_S, trust_env=False, limits=limits))
     start(shell, "raytx up")
     until(lambda: "serving" in (shell.folder / "output.txt").read_text())
     options = "--master --die-on-term --need-app --processes 2 --threads 4"
