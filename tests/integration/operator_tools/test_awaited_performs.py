@@ -13,7 +13,7 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from integration.console_buttons import console_buttons
-from integration.payouts_app import CONFIRMED, BankFolder, Paid, Payout
+from integration.payouts_app import CONFIRMED, Bank, BankFolder, Paid, Payout
 from integration.shop import running
 from polling import WAIT_S, until
 from raytx import DefiniteError, Operator, TransactionQuery, connect
@@ -110,6 +110,19 @@ def test_an_operator_supplies_the_result_that_was_lost(office, restarts):
     assert Paid.model_validate(office.outcome().value).fee == Decimal("0.25")
     assert office.bank.payouts() == 1
     office.check_books()
+
+
+def test_a_provider_without_keys_is_called_again_only_on_request(office, monkeypatch):
+    monkeypatch.setattr(Bank, "keys_kept_ms", 0)
+    office.restart()
+    office.submit(trouble="broken")
+    until(office.codes, ["E_KEY_FORGOTTEN"])
+    office.bank.switch("broken", on=False)
+    office.restart()
+    assert "--result JSON" in office.run("raytx show p")
+    assert office.bank.payouts() == 0
+    office.run("raytx retry p")
+    assert office.outcome().committed
 
 
 def test_a_cancel_of_an_unserved_call_needs_its_retries_to_be_paused(office):
