@@ -36,6 +36,8 @@ from raytx.orchestrator.wire.sends import StartStep
 # How many children are submitted, or looked up, before other work gets a chance.
 STARTS_AT_ONCE: Final = 64
 LOOKUPS_AT_ONCE: Final = 250
+# How long after a step the inputs of a batch that has gone to sleep or ended leave memory.
+KEEP_S: Final = 1.0
 # The answers to a submit after which the key has a transaction, or has had one.
 _TAKEN: Final = (ErrorCode.KEY_ABORTED, ErrorCode.KEY_SPENT)
 
@@ -76,11 +78,10 @@ class BatchSteps:
         self._begun_of = begun_of
         self._receive = receive
         self._spawn = spawn
-        # The latest step of each batch that is awake.
+        # The latest step of each batch.
         self._steps: dict[str, _Step] = {}
 
     def send(self, commands: Iterable[Command]) -> None:
-        self._steps = {txn: step for txn, step in self._steps.items() if self._begun_of(txn)}
         for command in commands:
             if command.kind is not Kind.PREPARE:
                 self._reply(command, Status.ACK)
@@ -113,6 +114,7 @@ class BatchSteps:
         while step.left and refusal is None:
             refusal = await (self._look_up(step) if is_lookup else self._start(step))
         step.is_running = False
+        asyncio.get_running_loop().call_later(KEEP_S, self._forget_absent)
         if refusal is None:
             result, _ = codec_of(Findings).encode(Findings.of(step.found))
             self._reply(step.command, Status.YES, result=result)
@@ -156,6 +158,9 @@ class BatchSteps:
         # Those that were refused go last, so that they keep no other from starting.
         step.left = [*step.left[len(positions) :], *refused]
         return next(((step.batch.keys[one], why) for one, why in refused.items()), None)
+
+    def _forget_absent(self) -> None:
+        self._steps = {txn: step for txn, step in self._steps.items() if self._begun_of(txn)}
 
     def _reply(self, command: Command, status: Status, **more: Any) -> None:
         reply = Reply(

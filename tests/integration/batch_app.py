@@ -1,4 +1,4 @@
-"""A billing run whose provider writes each call to a file, and can be made to hang."""
+"""A billing run whose provider writes each call to a file."""
 
 import asyncio
 from datetime import timedelta
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from raytx import App, BatchResult, Call, Flow, Refused, Service, Turns, Tx
+from raytx import Abort, App, BatchResult, Call, Flow, Refused, Service, Turns, Tx
 
 
 class Due(BaseModel):
@@ -29,8 +29,6 @@ class Cards(Service):
     keys_kept_ms = 86_400_000
 
     async def prepare_charge(self, call: Call, due: Due) -> Refused | None:
-        while Path(due.folder, "hangs").exists():  # noqa: ASYNC240
-            await asyncio.sleep(0.02)
         note(due.folder, "charges", f"{due.person} {call.idempotency_key}")
         return Refused("DECLINED") if due.person == "broke" else None
 
@@ -78,4 +76,32 @@ async def nightly(tx: Tx, night: Night) -> None:
     tx.start_all(renew, due, key="report", then=report, input=Report(folder=night.folder))
 
 
-app = App(flows=[nightly, renew, report])
+class Vouchers(Service):
+    name = "vouchers"
+    keys_kept_ms = 86_400_000
+
+    async def prepare_redeem(self, call: Call, person: str) -> None: ...
+
+    commit_redeem = None
+
+    async def rollback_redeem(self, call: Call, person: str, result: None) -> Refused | None:
+        return Refused("SPENT")
+
+    async def perform_pay_out(self, call: Call, person: str) -> None: ...
+
+
+vouchers = Vouchers()
+
+
+@Flow.define(services=[turns, vouchers])
+async def get_stuck(tx: Tx, due: Due) -> None:
+    """Park a rollback or, for the person "paid", the whole flow."""
+    await turns.take(tx, f"account/{len(due.person)}")
+    if due.person == "paid":
+        await tx.step(vouchers.perform_pay_out, due.person)
+        raise ValueError("a bug")
+    await tx.step(vouchers.prepare_redeem, due.person)
+    raise Abort("NO")
+
+
+app = App(flows=[nightly, renew, report, get_stuck])

@@ -1,14 +1,15 @@
-"""Lets background transactions begin only as fast as the shard's process keeps up.
+"""Lets background transactions begin only as fast as the shard and the databases keep up.
 
-A priority cannot help a caller whose process is busy with the first steps of a whole batch. The
-measure of that load is how late the shard's own timer fires. The pace rises slowly while the timer
-is on time, and is halved when it is late.
+A priority cannot help a caller whose process is busy with the first steps of a whole batch. Each
+flow's pace therefore rises slowly. It is halved whenever the shard's own timer fires late, or steps
+pile up at the service of one of the flow's databases, which may be another process.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from typing import Final
+from collections import defaultdict, deque
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
@@ -19,49 +20,87 @@ from raytx.orchestrator.core.state.snapshots import order_facts
 from raytx.orchestrator.core.state.states import RunState, Trust
 from raytx.orchestrator.core.state.timers import BUCKET_MS
 from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 
-# The pace is the number of transactions that may begin in each `BUCKET_MS`.
+# A pace is the number of a flow's transactions that may begin in each `BUCKET_MS`.
 PACE_FIRST: Final = 4.0
-PACE_MIN: Final = 0.25
+PACE_MIN: Final = 0.05
 PACE_MAX: Final = 128.0
 GROWTH: Final = 1.1
-# How late the timer may fire. The lower limit applies for a while after each submit of a caller.
-LATE_MS_MAX: Final = 50
-LATE_MS_MAX_FOR_CALLERS: Final = 10
+# How long after a caller's submit the stricter tolerance applies.
 CALLER_MS: Final = 10_000
 _RUNNING: Final = (RunState.RUNNING, RunState.RESUMED)
 
 
+class _Tolerance(NamedTuple):
+    """How late the timer may fire, and how many background steps one database may have."""
+
+    late_ms: int
+    database_steps: int
+
+
+_ALONE: Final = _Tolerance(late_ms=50, database_steps=64)
+_WITH_CALLERS: Final = _Tolerance(late_ms=10, database_steps=4)
+
+
+@dataclass(slots=True)
+class _Pace:
+    """One flow's pace, and how many of its transactions may still begin before `due_ms`."""
+
+    per_tick: float = 0.0
+    allowance: float = 0.0
+    due_ms: int = -CALLER_MS
+
+    def take(self, now_ms: int) -> bool:
+        """Use up the allowance for one transaction of a flow that has no queue."""
+        if now_ms >= self.due_ms + CALLER_MS:
+            # After a pause, nothing is known about the load, so a burst begins slowly again.
+            self.per_tick = PACE_FIRST
+        if now_ms >= self.due_ms:
+            self.allowance = max(self.per_tick, 1)
+            self.due_ms = _next_bucket_ms(now_ms)
+        if self.allowance < 1:
+            return False
+        self.allowance -= 1
+        return True
+
+    def renew(self, now_ms: int, *, is_behind: bool) -> None:
+        factor = 0.5 if is_behind else GROWTH
+        self.per_tick = min(max(self.per_tick * factor, PACE_MIN), PACE_MAX)
+        self.allowance += self.per_tick
+        self.due_ms = _next_bucket_ms(now_ms)
+
+
 class Pacer:
-    """Holds transactions back before their driver starts. Their flows take turns."""
+    """Holds transactions back before their driver starts."""
 
     def __init__(self, call: CoreCall, delivery: Delivery, transactions: OpenTransactions) -> None:
         self._call = call
         self._delivery = delivery
         self._open = transactions
         self._queues = transactions.paced
-        self._pace = PACE_FIRST
-        self._allowance = PACE_FIRST
-        # When the allowance is renewed, and until when a caller counts as present.
-        self._due_ms = 0
+        self._paces: defaultdict[str, _Pace] = defaultdict(_Pace)
         self._caller_until_ms = 0
 
     def note_caller(self) -> None:
         """Each submit earns one start, so that busy callers cannot starve the work they cause."""
         self._caller_until_ms = self._call.now_ms + CALLER_MS
-        if self._queues:
-            self._allowance += 1
+        for saga in self._queues:
+            self._paces[saga].allowance += 1
 
     def start(self, txn: Transaction) -> None:
         """Start a transaction's driver, or queue the transaction if it has to wait."""
-        txn.set_paced(is_paced=False)
-        if not _may_wait(txn) or self._take_allowance():
+        saga = txn.begun.saga
+        txn.set_paced(is_paced=_may_wait(txn))
+        if txn.is_paced and saga in self._queues:
+            self._queues[saga].append(txn)
+        elif txn.is_paced and not self._paces[saga].take(self._call.now_ms):
+            self._queues[saga] = deque([txn])
+            self._delivery.arm_tick(self._paces[saga].due_ms)
+        else:
+            txn.set_paced(is_paced=False)
             txn.driver.start(txn)
-            return
-        if not self._queues:
-            self._delivery.arm_tick(self._due_ms)
-        txn.set_paced(is_paced=True)
-        self._queues.setdefault(txn.begun.saga, deque()).append(txn)
 
     def release(self, txn: Transaction) -> None:
         """Start a transaction if it is being held back. The wait costs it none of its time."""
@@ -75,43 +114,32 @@ class Pacer:
 
     def tick(self) -> None:
         now_ms = self._call.now_ms
-        if not self._queues or now_ms < self._due_ms:
-            return
-        has_caller = now_ms < self._caller_until_ms
-        is_late = now_ms - self._due_ms > (LATE_MS_MAX_FOR_CALLERS if has_caller else LATE_MS_MAX)
-        self._pace = (
-            max(self._pace / 2, PACE_MIN) if is_late else min(self._pace * GROWTH, PACE_MAX)
+        tolerance = _WITH_CALLERS if now_ms < self._caller_until_ms else _ALONE
+        for saga, queue in list(self._queues.items()):
+            pace = self._paces[saga]
+            if now_ms < pace.due_ms:
+                continue
+            is_late = now_ms - pace.due_ms > tolerance.late_ms
+            is_crowded = self._most_database_steps(queue[0]) > tolerance.database_steps
+            pace.renew(now_ms, is_behind=is_late or is_crowded)
+            while queue and pace.allowance >= 1:
+                pace.allowance -= 1
+                self.release(queue.popleft())
+            if queue:
+                self._delivery.arm_tick(pace.due_ms)
+            else:
+                del self._queues[saga]
+
+    def _most_database_steps(self, txn: Transaction) -> int:
+        """Count the background steps at the busiest database that a flow uses."""
+        loads = self._delivery.service_limits.services
+        services = txn.saga.services if isinstance(txn.saga, Flow) else ()
+        counts = (
+            loads[service.name].unattended.total()
+            for service in services
+            if service.raytx_kind is ServiceKind.DATABASE and service.name in loads
         )
-        self._allowance += self._pace
-        self._due_ms = _next_bucket_ms(now_ms)
-        while self._queues and self._allowance >= 1:
-            self._allowance -= 1
-            self.release(self._take_next())
-        if self._queues:
-            self._delivery.arm_tick(self._due_ms)
-
-    def _take_allowance(self) -> bool:
-        now_ms = self._call.now_ms
-        if self._queues:
-            return False
-        if now_ms >= self._due_ms + CALLER_MS:
-            # After a pause, nothing is known about the load, so a burst begins slowly again.
-            self._pace = PACE_FIRST
-        if now_ms >= self._due_ms:
-            self._allowance = max(self._pace, 1)
-            self._due_ms = _next_bucket_ms(now_ms)
-        if self._allowance < 1:
-            return False
-        self._allowance -= 1
-        return True
-
-    def _take_next(self) -> Transaction:
-        saga = next(iter(self._queues))
-        queue = self._queues.pop(saga)
-        txn = queue.popleft()
-        if queue:
-            self._queues[saga] = queue
-        return txn
+        return max(counts, default=0)
 
 
 def _may_wait(txn: Transaction) -> bool:

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from typer.testing import CliRunner
 
 from integration import batch_app
-from integration.batch_app import Night, lines, note
+from integration.batch_app import Due, Night, lines, note
 from integration.console_buttons import console_buttons
 from polling import WAIT_S, until
 from raytx import App, BatchResult, DefiniteError, Flow, Operator, TransactionQuery, Tx, connect
@@ -108,6 +108,18 @@ def test_the_console_cancels_the_open_children(office):
     with console_buttons(office.client.deployment.place, APP) as press:
         assert "2 of 2" in press(night.transaction, "Cancel the open children").text
     assert office.result() == (1, {"DECLINED": 1, "E_CANCELLED": 2})
+
+
+@pytest.mark.parametrize(("person", "step"), [("some", "redeem"), ("paid", "")])
+def test_a_parked_holder_keeps_its_turn_until_it_is_resolved(office, person, step):
+    due = Due(folder=str(office.folder), person=person)
+    office.client.start("get_stuck", due, key="stuck").answer(WAIT_S)
+    [stuck] = until(lambda: office.client.transactions(TransactionQuery(parked=True)).answer())
+    waiter = office.client.submit("renew", due, key="waiter")
+    reason = f"transaction {stuck.transaction} has the turn at 'account/4'"
+    until(lambda: reason in office.run("raytx show waiter"))
+    office.run(f"raytx resolve stuck {step} --reason done")
+    assert waiter.outcome(WAIT_S).committed
 
 
 def test_wrong_requests_are_refused(office):

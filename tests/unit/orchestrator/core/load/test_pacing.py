@@ -3,7 +3,7 @@
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.load.pacing import PACE_FIRST
 from raytx.orchestrator.wire.messages import Kind, Parent
-from unit.orchestrator.core.commit.test_delivery_slow_outside_calls import Shard
+from unit.orchestrator.core.bank_shard import Shard
 
 ORIGIN = Parent("parent", "start")
 OPEN_MAX = 4_096
@@ -47,7 +47,6 @@ def test_another_flow_does_not_wait_behind_a_backlog() -> None:
     shard = shard_with(2_000)
     assert shard.core.open_count < OPEN_MAX // 4
     shard.submit("look", origin=ORIGIN)
-    tick_late(shard, 0, times=1)
     assert len({one.command.operation for one in shard.sent}) == 2
 
 
