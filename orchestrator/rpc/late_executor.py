@@ -1,7 +1,6 @@
-"""An executor that does not depend on how the program ends."""
+"""An executor that still works after the program's main thread has returned."""
 
 import threading
-from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -9,38 +8,19 @@ from typing import Any
 
 
 class LateExecutor(ThreadPoolExecutor):
-    """Runs jobs on a limited number of daemon threads, which end when no job is waiting.
+    """Runs a job in a daemon thread if the pool refuses the job.
 
-    Python shuts its own pools down when the main thread returns, although other threads go on. It
-    also joins their threads, and so hangs in a child that was forked without its hooks. This class
-    derives from that pool only because asyncio accepts no other default executor.
+    Python shuts every pool down when the main thread returns, although other threads go on.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._lock = threading.Lock()
-        self._jobs: deque[Callable[[], None]] = deque()
-        self._running = 0
-
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
-        with self._lock:
-            if self._running < self._max_workers:
-                threading.Thread(target=self._serve, name="raytx-jobs", daemon=True).start()
-                self._running += 1
-            self._jobs.append(partial(settle, future, partial(function, *args, **kwargs)))
-        return future
-
-    def _serve(self) -> None:
-        while job := self._next_job():
-            job()
-
-    def _next_job(self) -> Callable[[], None] | None:
-        with self._lock:
-            if self._jobs:
-                return self._jobs.popleft()
-            self._running -= 1
-            return None
+        work = partial(function, *args, **kwargs)
+        try:
+            return super().submit(work)
+        except RuntimeError:
+            future: Future[Any] = Future()
+            threading.Thread(target=settle, args=(future, work), daemon=True).start()
+            return future
 
 
 def settle(future: Future[Any], work: Callable[[], Any]) -> None:
