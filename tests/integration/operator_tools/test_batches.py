@@ -88,6 +88,8 @@ def test_a_client_and_an_operator_see_the_progress_and_cancel_the_rest(office):
     assert "cancelled 2 of 2 open children" in office.run("raytx cancel --batch report")
     assert office.result() == (1, {"DECLINED": 1, "E_CANCELLED": 2})
     assert "100%" in office.run("raytx show report")
+    flows = [change.flow for change in office.client.changes(follow=False)]
+    assert flows == ["nightly", "renew", "report"]
 
 
 def test_children_that_have_yet_to_start_can_be_cancelled(office):
