@@ -5,6 +5,7 @@ This saves over a second for each command. A test of a program's start needs a n
 
 import atexit
 import gc
+import importlib
 import json
 import os
 import signal
@@ -48,8 +49,14 @@ def _serve():
         return
     os.chdir("/")
     del sys.path[0]
-    from raytx.cli.main import main  # noqa: PLC0415 - only the parent needs it
+    # Only the parent needs these.
+    from raytx.cli.command_list import COMMANDS  # noqa: PLC0415
+    from raytx.cli.commands import import_command  # noqa: PLC0415
+    from raytx.cli.main import main  # noqa: PLC0415
 
+    for name in COMMANDS:
+        import_command(name)
+    importlib.import_module("raytx.orchestrator.shard.actor")
     gc.freeze()
     for line in sys.stdin:
         if not (child := os.fork()):

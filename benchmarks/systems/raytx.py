@@ -9,7 +9,7 @@ from benchmarks.inspection import RAY, CounterReading, memory
 from benchmarks.orders import WEEK_MS
 from benchmarks.run_plan import Measured, Plan, System, data_directory
 from benchmarks.stores import FLOW_SHOP, SERIALIZABLE_FLOW_SHOP, SHOP
-from raytx.cli.commands import parse_settings
+from raytx.cli.lifecycle import parse_settings
 from raytx.client.client import Client
 from raytx.client.connecting import connect
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage

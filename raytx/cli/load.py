@@ -15,7 +15,7 @@ import typer
 from rich.console import Console
 from typer import Option
 
-from raytx.cli.options import DATA_DEFAULT, Data, Json, app_to_run
+from raytx.cli.options import DATA_DEFAULT, Data, Json, app_to_run, parse_data
 from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors, reserve_stdout
 from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
@@ -50,6 +50,14 @@ _UNPARSED = (
 )
 InProcess = Annotated[
     bool, Option("--in-process", help="Run the deployment in this process, without Ray.")
+]
+KeptData = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="DIR",
+        parser=parse_data,
+        help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
+    ),
 ]
 Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
 

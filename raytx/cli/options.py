@@ -9,16 +9,14 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, fields, is_dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from raytx.admin.typed_times import parse_age, parse_time, utc_remark
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
-from raytx.client.client import Client
 from raytx.deploy.connection.app_choice import needs_named_app, unnamed_app_error
-from raytx.deploy.connection.attachment import attach
 from raytx.orchestrator.app_code.import_path import named_path
 from raytx.orchestrator.errors import RaytxError, invalid_input
 from raytx.orchestrator.patience import stretched
@@ -29,6 +27,9 @@ from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery,
 from raytx.orchestrator.values.labels import parse_labels
 from raytx.orchestrator.wire.statuses import ActorStatus, SentStatus, read_statuses
 from raytx.project.settings import read_project
+
+if TYPE_CHECKING:
+    from raytx.client.client import Client
 
 DATA_DEFAULT = Path("raytx-data")
 SECONDS_MAX = 86_400.0
@@ -248,12 +249,18 @@ def app_to_run(data: Path, chosen: str | None, folder: Path = Path()) -> str | N
     raise unnamed_app_error(record, "--app {}")
 
 
-def open_client(data: Path, app_path: str | None = None) -> Client:
+def open_client(data: Path, app_path: str | None = None) -> "Client":
     """Connect to the running deployment; unlike `connect`, this never starts one."""
+    # Commands that only read the databases need neither of these.
+    from raytx.client.client import Client  # noqa: PLC0415
+    from raytx.deploy.connection.attachment import attach  # noqa: PLC0415
+
     return Client(attach(data, app_path))
 
 
 def actor_statuses(data: Path, timeout_s: float | None) -> list[SentStatus]:
+    from raytx.deploy.connection.attachment import attach  # noqa: PLC0415 - as above
+
     deployment = attach(data)
     try:
         return deployment.statuses(timeout_s)

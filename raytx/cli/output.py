@@ -19,17 +19,14 @@ from pathlib import Path
 from typing import Any, TextIO
 
 import typer
-from msgspec.structs import astuple
 from rich.cells import cell_len
-from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.console import Console, ConsoleOptions, RenderResult
 from rich.padding import Padding
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 from rich.text import Text
 
-from raytx.admin.audit.auditor import AuditReport
-from raytx.admin.health.deployment_rules import describe_loss
-from raytx.admin.number_text import number, plural
+from raytx.admin.number_text import plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.extras import beyond_slim
 from raytx.orchestrator.rpc.transport import service_of_worker
@@ -304,36 +301,6 @@ def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
     return ReasonLines(("status", "transaction", "key", "details"), rows, details, styles)
 
 
-def audit_text(report: AuditReport) -> RenderableType:
-    return Group(*_audit_lines(report))
-
-
-def _audit_lines(report: AuditReport) -> Iterator[RenderableType]:
-    failure = f"audit failed: {plural(report.violations, 'violation')}"
-    yield Text("audit ok", "bold green") if report.ok else Text(failure, "bold red")
-    for loss in map(describe_loss, report.losses):
-        yield Text(f"{loss.what}; {loss.do}", "bold red")
-    yield from _counts_by_saga(report)
-    if report.totals:
-        rows = [(name, f"{value:,}") for name, value in report.totals.items()]
-        yield make_table("total", "value", rows=rows, numbers=("value",))
-    for title, violation in (("worst", report.worst_violation), ("first", report.first_violation)):
-        if violation is not None:
-            yield Text(
-                f"{title}: {violation.check.value} {violation.transaction} "
-                f"{redact(violation.text)}",
-                "red",
-            )
-    if failed := [f"{name} {count}" for name, count in report.by_check.items() if count]:
-        yield Text(f"violations by check: {', '.join(failed)}")
-    for step in report.asserted_steps:
-        what = f"{step.transaction} step {step.step!r} counts as {step.decision}"
-        yield Text(f"resolved by an operator: {what}; {redact(step.who)}: {step.reason}", "yellow")
-    if report.asserted > len(report.asserted_steps):
-        yield Text(f"resolved by an operator: {report.asserted} steps in total", "yellow")
-    yield from (Text(f"not checked: {text}") for text in report.left_out)
-
-
 def make_table(
     *headers: str, rows: Iterable[Iterable[Text | str]] = (), numbers: Sequence[str] = ()
 ) -> Table:
@@ -357,25 +324,6 @@ def make_table(
 
 def styled_state(state: str) -> Text:
     return Text(state, STATE_STYLES.get(state, ""))
-
-
-def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
-    sagas = report.by_saga
-    committed = sum(counts.committed for counts in sagas.values())
-    aborted = sum(counts.aborted for counts in sagas.values())
-    sleeping = f" ({report.sleeping:,} sleeping)" if report.sleeping else ""
-    total = Text(
-        f"{committed:,} committed, {aborted:,} aborted, "
-        f"{report.open:,} open{sleeping}, {report.parked:,} parked"
-    )
-    if len(sagas) <= 1:
-        return [total]
-    counts_of = ("committed", "aborted", "open")
-    rows = [
-        (name or "(cancelled before it was submitted)", *map(number, astuple(counts)))
-        for name, counts in sorted(sagas.items())
-    ]
-    return [total, make_table("flow", *counts_of, rows=rows, numbers=counts_of)]
 
 
 def _or_dash(value: Any) -> str:

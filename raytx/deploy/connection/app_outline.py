@@ -6,11 +6,8 @@ and operate on transactions. It has no models or handlers.
 
 from typing import NoReturn
 
-from raytx.actors.runtime.database_actor import DatabaseActor
-from raytx.actors.service import Service
 from raytx.orchestrator.application.app import App, not_importable
-from raytx.orchestrator.application.participant import Participant
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.storage.place import DeploymentRecord
 
 
 class AppOutline(App):
@@ -18,9 +15,11 @@ class AppOutline(App):
     database_names: set[str]
 
     def __init__(self, record: DeploymentRecord) -> None:
+        # This imports the services' runtime, which commands such as `raytx list` do not need.
+        from raytx.deploy.connection.service_outlines import recorded_services  # noqa: PLC0415
+
+        super().__init__(recorded_services(record), [])
         databases = record.definitions.databases if record.definitions else {}
-        kinds = dict.fromkeys(databases, _DatabaseOutline)
-        super().__init__([kinds.get(name, _ServiceOutline)(name) for name in record.services], [])
         object.__setattr__(self, "_saga_names", set(record.input_shapes))
         object.__setattr__(self, "database_names", set(databases))
 
@@ -30,26 +29,3 @@ class AppOutline(App):
 
     def saga(self, name: str, version: int | None = None) -> NoReturn:  # noqa: ARG002 - see `App`
         raise not_importable()
-
-
-def services_with_data(place: Place, app: App) -> dict[str, Participant]:
-    """Return an app's services, and an outline of each removed one, whose store remains."""
-    manifest = place.manifest()
-    stored = manifest.services if manifest else ()
-    names = [name for name in stored if name not in app.by_service]
-    return {**app.by_service, **{name: _ServiceOutline(name) for name in names}}
-
-
-class _ServiceOutline(Service):
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self._bound = {}
-
-    @property
-    def bound_queries(self) -> NoReturn:
-        raise not_importable()
-
-
-class _DatabaseOutline(_ServiceOutline):
-    def actor_class(self) -> type:
-        return DatabaseActor

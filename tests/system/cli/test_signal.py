@@ -10,7 +10,6 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from raytx.cli import options
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.console import market
 from unit.console.site import write_log
@@ -22,8 +21,8 @@ def client(tmp_path, monkeypatch: pytest.MonkeyPatch) -> Any:
     write_log(place, market.flow_records(), services=market.app.by_service)
     found = MagicMock(deployment=SimpleNamespace(app=market.app, place=place))
     found.__enter__.return_value = found
-    monkeypatch.setattr(options, "Client", lambda _: found)
-    monkeypatch.setattr(options, "attach", lambda data, _app: data)
+    monkeypatch.setattr("raytx.client.client.Client", lambda _: found)
+    monkeypatch.setattr("raytx.deploy.connection.attachment.attach", lambda data, _app: data)
     return found
 
 

@@ -9,6 +9,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
+from raytx.cli import command_list
 from raytx.cli.main import cli
 
 COMMANDS = typer.main.get_command(cli).commands  # type: ignore[attr-defined]
@@ -42,6 +43,11 @@ def test_every_command_has_help_with_valid_examples(name: str) -> None:
     assert [p.name for p in command.params if not getattr(p, "help", None)] == [], (
         "every option says what it is"
     )
+
+
+@pytest.mark.parametrize("name", sorted(COMMANDS))
+def test_the_list_of_commands_has_the_first_line_of_each_help(name: str) -> None:
+    assert command_list.COMMANDS[name].summary == COMMANDS[name].help.splitlines()[0]
 
 
 def test_a_wrong_example_is_found() -> None:

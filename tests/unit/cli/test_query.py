@@ -10,7 +10,6 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from raytx.cli import options
 from raytx.client.handle import QueryHandle
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
@@ -50,8 +49,8 @@ class Client:
 
 @pytest.fixture(autouse=True)
 def deployment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(options, "Client", Client)
-    monkeypatch.setattr(options, "attach", lambda data, _app: data)
+    monkeypatch.setattr("raytx.client.client.Client", Client)
+    monkeypatch.setattr("raytx.deploy.connection.attachment.attach", lambda data, _app: data)
 
 
 def run(*arguments: str) -> Any:

@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 
 from raytx.admin.audit.auditor import AuditReport, SagaCounts
-from raytx.cli.output import audit_text
+from raytx.cli.audit import audit_text
 
 
 def printed(sagas: dict[str, tuple[int, int, int]], first: str) -> list[str]:
