@@ -209,6 +209,21 @@ def test_two_orders_race_for_the_last_one(tested, monkeypatch, has_id):
     assert "at once" in found.splitlines()[1]
 
 
+@pytest.mark.parametrize("has_id", [False, True])
+def test_a_voucher_that_runs_out_first_does_not_hide_the_race(tested, monkeypatch, has_id):
+    """The first five examples use a voucher, of which there is one, and which is locked."""
+
+    def buy(number):
+        check = "SELECT CASE count WHEN 98 THEN 'USED' END FROM stock WHERE sku = 1 FOR UPDATE"
+        voucher = [("run", f"SELECT {number}"), ("run", check), ("run", TAKE)]
+        return checked_purchase(has_id=has_id)(number) + (voucher if number < 5 else [])
+
+    monkeypatch.setattr(sampled_sweep, "first_crowds", lambda *_: ())
+    app = errands_app(buy=buy, invariants=[is_not_oversold])
+    (found,) = tested(app, examples=10, **SWEEP)["violations"]
+    assert "at once" in found.splitlines()[1]
+
+
 @pytest.mark.parametrize(("lock", "is_noted"), [("", True), ("FOR UPDATE", False)])
 def test_without_an_invariant_a_double_win_is_only_a_note(tested, lock, is_noted):
     app = errands_app(buy=checked_purchase(lock, has_id=False))

@@ -98,7 +98,7 @@ def varied_crowds(workload: Workload, paths: Sequence[Case]) -> Iterator[Case]:
     for parity in (0, 1):
         orders = [one._replace(is_varied=one.example % 2 == parity) for one in every]
         for path in paths:
-            if path.refused or path.deliveries or path.cancelled:
+            if not path.focus and (path.refused or path.deliveries or path.cancelled):
                 crowd = prelude(path.before, EXAMPLES) + at_once(orders)
                 yield replace(path, example=0, rival=False, before=(), crowd=crowd)
 

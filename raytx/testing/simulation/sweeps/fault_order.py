@@ -61,8 +61,10 @@ def _outside_faults(app: App, base: TrialResult) -> Iterator[NamedTrial]:
             for fault in _PROVIDER_FAULTS:
                 outside = ProviderFault(service, fault, nth, delay_ms)
                 yield PROVIDERS, replace(base.trial, outside=outside)
+    began = base.caused.get(base.trial.case.focus)
     for service, count in base.jobs.items():
-        for nth in range(1, count + 1):
+        earlier = began.jobs.get(service, 0) if began else 0
+        for nth in range(earlier + 1, count + 1):
             for when in ("before", "after"):
                 yield CONNECTIONS, replace(base.trial, outside=DatabaseFault(service, when, nth))
 
@@ -70,12 +72,12 @@ def _outside_faults(app: App, base: TrialResult) -> Iterator[NamedTrial]:
 def target_of(trial: Trial, base: TrialResult) -> Hashable:
     """Return a trial's kind of fault, together with the process that it strikes."""
     if isinstance(call := trial.outside, ProviderFault):
-        # A started flow has no sweep of its own, so its calls need their own faults.
+        # The calls of a started flow need their own faults, even if it has an example.
         return replace(call, nth=0), base.callers[call.service][call.nth - 1]
     if trial.outside is not None:
-        return replace(trial.outside, nth=0)
+        return replace(trial.outside, nth=0), trial.case.focus
     if trial.restart:
-        return "restart", trial.restart[0]
+        return "restart", trial.restart[0], trial.case.focus
     if trial.crashes:
         return "crash", trial.power, base.points[trial.crashes[0] - 1].partition(" ")[0]
     number, fault = trial.messages[0]

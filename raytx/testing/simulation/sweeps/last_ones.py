@@ -27,8 +27,8 @@ from raytx.testing.simulation.sweeps.crowd_runs import examples, prelude
 from raytx.testing.simulation.sweeps.crowds import Before, Crowd, Order, at_once, in_a_row
 from raytx.testing.simulation.workload import Workload
 
-# This many different examples are repeated. After an earlier flow, each has an order of its own,
-# so one stands for all.
+# The repeats of this many different examples race even for a refusal that has had its race. After
+# an earlier flow, each has an order of its own, so one stands for all.
 _REPEATED_MAX: Final = 4
 # The refused order's rival is sought among this many orders before it.
 _RIVALS_MAX: Final = 4
@@ -55,6 +55,8 @@ class LastOnes:
         self._before = before
         # Whether the orders start other flows.
         self._has_timers = False
+        # The step and code of each refusal that has had a race.
+        self._raced: set[tuple[str, str]] = set()
 
     def wrong_races(self, in_order: TrialResult | None) -> Iterator[LastRace]:
         """`in_order` is the run of all examples in a row, if there has been one."""
@@ -63,18 +65,19 @@ class LastOnes:
         every = [order._replace(is_recent=is_recent) for order in examples(flow, EXAMPLES)]
         payloads = [self._workload.payload(order.example) for order in every]
         different = [every[payloads.index(payload)] for payload in dict.fromkeys(payloads)]
-        for order in different[: 1 if self._before else _REPEATED_MAX]:
+        for number, order in enumerate(different[:1] if self._before else different):
             first = in_a_row(one.order(order.example) for one in self._before)
             orders = [order, *(order._replace(is_repeat=True, copy=n) for n in range(EXAMPLES))]
             probe = self._run(Case(crowd=first + in_a_row(orders), ends_at_abort=True))
-            yield from self._race(first, orders, probe)
+            known = set() if number < _REPEATED_MAX else set(self._raced)
+            yield from self._races(first, orders, probe, known)
         # An example that has an id commits only once, so different ones must use the stock up.
         if len(different) > 1:
             first = prelude(self._before, EXAMPLES)
             case = Case(crowd=first + in_a_row(every))
             if in_order is None or in_order.trial.case.is_before_timers != case.is_before_timers:
                 in_order = self._run(case)
-            yield from self._race(first, every, in_order)
+            yield from self._races(first, every, in_order, set())
 
     def _leaves_timers_asleep(self) -> bool:
         """If each order expired before the next one came, the stock would never run out."""
@@ -84,10 +87,10 @@ class LastOnes:
         self._has_timers = bool(alone.exercised.begun - {one.flow for one in orders})
         return self._has_timers and (not self._before or _has_committed(alone, order))
 
-    def _race(
-        self, first: Crowd, orders: Sequence[Order], probe: TrialResult
+    def _races(
+        self, first: Crowd, orders: Sequence[Order], probe: TrialResult, known: set[tuple[str, str]]
     ) -> Iterator[LastRace]:
-        """Race the first order that is refused after a commit against the order that was faster."""
+        """Race the first order that gets each refusal after a commit, unless that is `known`."""
         winners: list[Order] = []
         for order in orders:
             # An order whose earlier flow has aborted is refused whatever its rivals do.
@@ -96,15 +99,22 @@ class LastOnes:
             if _has_committed(probe, order):
                 winners.append(order)
             elif winners and (refusal := probe.decisions.get(order.key)):
-                break
-        else:
-            return
+                kind = refusal.step, refusal.code
+                if kind not in known:
+                    known.add(kind)
+                    self._raced.add(kind)
+                    yield from self._race(first, winners, order, refusal.code)
+
+    def _race(
+        self, first: Crowd, winners: Sequence[Order], order: Order, code: str
+    ) -> Iterator[LastRace]:
+        """Race a refused order against the order that was faster."""
         for rival in winners[::-1][:_RIVALS_MAX]:
             earlier = first + in_a_row(one for one in winners if one != rival)
             raced = self._run(Case(crowd=earlier + at_once([order, rival]), has_slow_commits=True))
             for result in self._views_of(raced):
                 if self._needs_overlap(result):
-                    yield LastRace(result, refusal.code)
+                    yield LastRace(result, code)
             # Equal orders are equal rivals, and a commit shows that this was the right one.
             if rival.example == order.example or _has_committed(raced, order):
                 return

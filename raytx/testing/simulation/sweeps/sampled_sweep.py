@@ -117,6 +117,7 @@ class SampledSweep:
         failed_run: the number of the run that has failed, counted from 1.
         notes: likely trouble that breaks no guarantee.
         exercised: the flows and handlers that have run.
+        caused: the started flows and subflows that have paths of their own in this sweep.
     """
 
     is_ready = True
@@ -135,6 +136,7 @@ class SampledSweep:
         self.first_round: set[Trial] = set()
         self.notes: list[str] = []
         self.exercised = Exercised()
+        self.caused: set[str] = set()
         self._waiting: Iterator[tuple[int, NamedTrial]] = iter(())
         self._numbers: dict[Trial, int] = {}
         self._planned: list[NamedTrial] = []
@@ -303,6 +305,7 @@ class SampledSweep:
         }
         self.singles = len(first) + len(later)
         cases = [path.base.trial.case for path in paths]
+        self.caused = {case.focus for case in cases if case.focus}
         crowds = list[Case]()
         varied = list[Case]()
         if checks_amounts_of_crowds(workload.app):
@@ -344,7 +347,7 @@ def _redrives(app: App, paths: Sequence[Sweep]) -> list[Case]:
     undone = [
         base
         for base in aborts
-        if not base.trial.case.rival
+        if not (base.trial.case.rival or base.trial.case.focus)
         and any(at.points and at.service in committing for at in base.reached)
     ]
     longest = sorted(undone, key=lambda base: -len(base.reached))[:1]
