@@ -5,10 +5,25 @@ import tarfile
 from pathlib import Path
 
 from release.reading import folder
+from raytx.testing.postgres_server import PostgresServer
 
 KEPT_MS = 200 * 365 * 24 * 3_600_000  # else what ended would be purged after a week
-LEFT_OUT = (".ballast", ".lock", "-shm", "/lock", "/ray.token", "/logs", "/code", "/prometheus.json")
-NOBODY = {"boot": "00000000-0000-0000-0000-000000000000", "namespace": "pid:[1]", "pid": 1, "started": 1}
+LEFT_OUT = (
+    ".ballast",
+    ".lock",
+    "-shm",
+    "/lock",
+    "/ray.token",
+    "/logs",
+    "/code",
+    "/prometheus.json",
+)
+NOBODY = {
+    "boot": "00000000-0000-0000-0000-000000000000",
+    "namespace": "pid:[1]",
+    "pid": 1,
+    "started": 1,
+}
 
 
 def pack(name: str, data: Path) -> None:
@@ -16,9 +31,13 @@ def pack(name: str, data: Path) -> None:
     path = data / "deployment.json"
     record = json.loads(path.read_text())
     record |= {
-        "owner": NOBODY, "processes": [NOBODY for _ in record["processes"]], "app_path": ["/srv/apps"],
-        "token_path": "/srv/data/ray.token", "address": record["address"] and "192.0.2.2:6379",
-        "temp_dir": record["temp_dir"] and "/tmp/raytx-before"}
+        "owner": NOBODY,
+        "processes": [NOBODY for _ in record["processes"]],
+        "app_path": ["/srv/apps"],
+        "token_path": "/srv/data/ray.token",
+        "address": record["address"] and "192.0.2.2:6379",
+        "temp_dir": record["temp_dir"] and "/tmp/raytx-before",
+    }
     if record.get("gateway"):
         record["gateway"] |= {"incarnation": "before", "path": "\0raytx-before", "token": ""}
         record["servers"] = dict.fromkeys(record["servers"], 1)
@@ -33,3 +52,17 @@ def pack(name: str, data: Path) -> None:
 
     with tarfile.open(folder(name) / f"{name}.tar.xz", "w:xz", preset=9) as packed:
         packed.add(data, name, filter=anonymous)
+
+
+def anonymize_schema(name: str, server: PostgresServer) -> None:
+    record = json.loads(server.sql(f"SELECT record FROM {name}.deployment"))
+    record |= {
+        "owner": NOBODY,
+        "processes": [],
+        "app_path": ["/srv/apps"],
+        "token_path": "/srv/data/ray.token",
+        "host": "before",
+        "code": "",
+    }
+    server.sql(f"UPDATE {name}.deployment SET record = $json${json.dumps(record)}$json$")
+    server.sql(f"DELETE FROM {name}.code")

@@ -15,7 +15,13 @@ from polling import until
 from raytx.cli.main import cli
 from release.folders import FOLDERS
 
-DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "hotel": 2}  # stored ones, with their data format
+DIRECTORIES = {
+    "shop_finished": 1,
+    "shop_killed": 1,
+    "bank": 1,
+    "library": 1,
+    "hotel": 2,
+}  # stored ones, with their data format
 OF_BC56C65 = ("agency", "sql_agency")  # a directory of format 2 and a dump of format 3
 OF_2762885 = ("gallery", "sql_gallery")  # a directory of format 4 and a dump of format 5
 OF_9EE530C = ("club", "sql_club")  # a directory of format 8 and a dump of format 9
@@ -36,7 +42,9 @@ AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_sag
 def raytx(data: Path, *arguments: str, expect: int = 0) -> Any:
     """The answer of a command as plain data."""
     done = CliRunner().invoke(cli, [*arguments, "--data", str(data), "--json"])
-    assert done.exit_code == expect, f"{arguments}: {done.exit_code}: {done.stdout} {done.stderr} {done.exception!r}"
+    assert done.exit_code == expect, (
+        f"{arguments}: {done.exit_code}: {done.stdout} {done.stderr} {done.exception!r}"
+    )
     return json.loads(done.stdout)
 
 
@@ -44,12 +52,17 @@ def contents(data: Path, *, every: bool = False) -> dict[str, Any]:
     """Totals of the audit, every transaction, all about one of each kind (or about `every` one), and what operators did."""
     audit = raytx(data, "audit")
     rows = raytx(data, "list", "--limit", "10000")["transactions"]
-    kinds = {(row["saga"], row["version"], row["state"], row["code"], row["parked"]): row["transaction"] for row in rows}
+    kinds = {
+        (row["saga"], row["version"], row["state"], row["code"], row["parked"]): row["transaction"]
+        for row in rows
+    }
     shown = [row["transaction"] for row in rows] if every else kinds.values()
     return {
-        "audit": {name: audit[name] for name in AUDITED}, "transactions": rows,
+        "audit": {name: audit[name] for name in AUDITED},
+        "transactions": rows,
         "shown": [raytx(data, "show", transaction) for transaction in shown],
-        "acts": raytx(data, "acts")["acts"]}
+        "acts": raytx(data, "acts")["acts"],
+    }
 
 
 def corrected(found: dict) -> dict:
@@ -60,11 +73,19 @@ def corrected(found: dict) -> dict:
     found = deepcopy(found)
     for shown in found["shown"]:
         for step in shown["steps"]:
-            if step["service"] == "till" and (step["prepared_ms"], step["finished_ms"]) == (shown["decided_ms"], shown["ended_ms"]):
+            if step["service"] == "till" and (step["prepared_ms"], step["finished_ms"]) == (
+                shown["decided_ms"],
+                shown["ended_ms"],
+            ):
                 step.update(prepared_ms=0, finished_ms=0)
         if shown["start_ms"]:
-            for before, now in (("stage 0: wait for a timer", "queued"), ("woken without an event", "left the queue")):
-                next((event for event in shown["events"] if event["what"] == before), {})["what"] = now
+            for before, now in (
+                ("stage 0: wait for a timer", "queued"),
+                ("woken without an event", "left the queue"),
+            ):
+                next((event for event in shown["events"] if event["what"] == before), {})[
+                    "what"
+                ] = now
     return found
 
 
@@ -77,15 +98,53 @@ def changes(data: Path, app: str, *arguments: str) -> list[dict[str, Any]]:
 
 def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
     """Until nothing is open but what waits for an operator; the end of a transaction is told to nobody."""
-    until(lambda: [row for row in raytx(data, "list", "--state", "open")["transactions"] if parked_too or not row["parked"]], [])
+    until(
+        lambda: [
+            row
+            for row in raytx(data, "list", "--state", "open")["transactions"]
+            if parked_too or not row["parked"]
+        ],
+        [],
+    )
 
 
 def folder(name: str) -> Path:
     """Where a stored data directory is kept."""
-    formats = {one: f"format_{number}" for one, number in (DIRECTORIES | {"theatre": 4, "ferry": 6, "choir": 8, "regatta": 10, "orchard": 12, "magazine": 14, "outfitter": 16, "invoicing": 18, "declared_invoicing": 20, "swapping": 22, "dispensary": 24, "cafeteria": 24, "bakery": 26}).items()}
-    commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885") | dict.fromkeys(OF_9EE530C, "9ee530c")
-    commits |= dict.fromkeys((*OF_315714B, "kiosk"), "315714b") | dict.fromkeys((*OF_2847C9D, "stranded"), "2847c9d")
-    commits |= dict.fromkeys(OF_F4E22ED, "f4e22ed") | dict.fromkeys(OF_24EC799, "24ec799") | dict.fromkeys(OF_417DB3C4, "417db3c4")
+    formats = {
+        one: f"format_{number}"
+        for one, number in (
+            DIRECTORIES
+            | {
+                "theatre": 4,
+                "ferry": 6,
+                "choir": 8,
+                "regatta": 10,
+                "orchard": 12,
+                "magazine": 14,
+                "outfitter": 16,
+                "invoicing": 18,
+                "declared_invoicing": 20,
+                "swapping": 22,
+                "dispensary": 24,
+                "cafeteria": 24,
+                "bakery": 26,
+                "dairy": 28,
+            }
+        ).items()
+    }
+    commits = (
+        dict.fromkeys(OF_BC56C65, "bc56c65")
+        | dict.fromkeys(OF_2762885, "2762885")
+        | dict.fromkeys(OF_9EE530C, "9ee530c")
+    )
+    commits |= dict.fromkeys((*OF_315714B, "kiosk"), "315714b") | dict.fromkeys(
+        (*OF_2847C9D, "stranded"), "2847c9d"
+    )
+    commits |= (
+        dict.fromkeys(OF_F4E22ED, "f4e22ed")
+        | dict.fromkeys(OF_24EC799, "24ec799")
+        | dict.fromkeys(OF_417DB3C4, "417db3c4")
+    )
     commits |= dict.fromkeys(OF_ED59CC13, "ed59cc13") | dict.fromkeys(OF_407B5B58, "407b5b58")
     commits |= dict.fromkeys(OF_A4D8FBCA, "a4d8fbca") | dict.fromkeys(OF_7271C9D7, "7271c9d7")
     commits |= dict.fromkeys(OF_A74F8558, "a74f8558")
@@ -95,7 +154,9 @@ def folder(name: str) -> Path:
 def unpack(name: str, to: Path) -> Path:
     """A stored data directory as its deployment left it; returns its path."""
     with tarfile.open(folder(name) / f"{name}.tar.xz") as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # early releases of Python 3.11 have none
+        packed.extraction_filter = getattr(
+            tarfile, "data_filter", None
+        )  # early releases of Python 3.11 have none
         packed.extractall(to)
     return to / name
 

@@ -39,11 +39,21 @@ class Held(BaseModel):
 def describe_room(number: str) -> dict[str, Any]:
     """One value of each type that msgpack has none for."""
     return {
-        "price": Decimal("120.50"), "opened": date(2021, 5, 1), "breakfast": time(7, 30), "stay_max": timedelta(days=14),
-        "cleaned": datetime(2026, 3, 1, 9, 30, tzinfo=timezone(timedelta(hours=2))), "id": UUID(int=int(number)),
-        "lock": 2**80 + int(number), "door_code": bytearray(b"\x01\xff"), "beds": ("double", "single"),
-        "extras": {"bath", "balcony"}, "doors": frozenset({1, 2}), "view": View.SEA, "safe": SecretStr("4711"),
-        "price_from": {date(2026, 7, 1): Decimal("150.00")}}
+        "price": Decimal("120.50"),
+        "opened": date(2021, 5, 1),
+        "breakfast": time(7, 30),
+        "stay_max": timedelta(days=14),
+        "cleaned": datetime(2026, 3, 1, 9, 30, tzinfo=timezone(timedelta(hours=2))),
+        "id": UUID(int=int(number)),
+        "lock": 2**80 + int(number),
+        "door_code": bytearray(b"\x01\xff"),
+        "beds": ("double", "single"),
+        "extras": {"bath", "balcony"},
+        "doors": frozenset({1, 2}),
+        "view": View.SEA,
+        "safe": SecretStr("4711"),
+        "price_from": {date(2026, 7, 1): Decimal("150.00")},
+    }
 
 
 class Rooms(Service):
@@ -54,6 +64,7 @@ class Rooms(Service):
     """
 
     name = "rooms"
+    keys_kept_ms = timedelta.max
 
     def __init__(self, *, bank_answers: bool) -> None:
         super().__init__()
@@ -84,20 +95,44 @@ class Rooms(Service):
         state["approvals"] = [one for one in state["approvals"] if one != result.approval]
         state["returned"] = [*state.get("returned", []), result.approval]
 
-    def audit(self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False) -> ServiceAudit:
+    def audit(
+        self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
+    ) -> ServiceAudit:
         rooms = {key: value for key, value in state.items() if isinstance(value, dict)}
         wrong = [
             f"{name} of room {number} is {room[name]!r}, not {right!r}"
-            for number, room in rooms.items() for name, right in describe_room(number).items()
-            if type(room[name]) is not type(right) or room[name] != right]
+            for number, room in rooms.items()
+            for name, right in describe_room(number).items()
+            if type(room[name]) is not type(right) or room[name] != right
+        ]
         approvals = {name: len(state.get(name, [])) for name in ("approvals", "returned")}
         return ServiceAudit({"rooms": len(rooms), **approvals}, wrong)
 
 
-furnish = Saga(name="furnish", input=Room, steps=[
-    Step(name="furnish", service="rooms", request=lambda context: context.input, compensation="nothing was furnished")])
-book = Saga(name="book", input=Stay, steps=[
-    Step(name="book", service="rooms", request=lambda context: context.input, compensation="return the approval")])
+furnish = Saga(
+    name="furnish",
+    input=Room,
+    steps=[
+        Step(
+            name="furnish",
+            service="rooms",
+            request=lambda context: context.input,
+            compensation="nothing was furnished",
+        )
+    ],
+)
+book = Saga(
+    name="book",
+    input=Stay,
+    steps=[
+        Step(
+            name="book",
+            service="rooms",
+            request=lambda context: context.input,
+            compensation="return the approval",
+        )
+    ],
+)
 
 app = App(services=[Rooms(bank_answers=True)], flows=[furnish, book])
 app_of_silent_bank = App(services=[Rooms(bank_answers=False)], flows=[furnish, book])
