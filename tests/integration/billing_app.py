@@ -21,6 +21,7 @@ class Bill(BaseModel):
 
 class Cards(Service):
     name = "cards"
+    keys_kept_ms = timedelta(days=1)
 
     async def prepare_charge(self, call: Call, request: Bill) -> Bill:
         charged[call.idempotency_key] = f"{request.what}/{request.period}"
@@ -33,6 +34,7 @@ class Cards(Service):
 
 class Mail(Service):
     name = "mail"
+    keys_kept_ms = timedelta(days=1)
 
     async def perform_send(self, call: Call, request: Bill) -> Bill:
         if "mail" in broken:

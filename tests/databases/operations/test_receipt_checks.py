@@ -152,13 +152,15 @@ def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):
     assert rig.client.cancel(key="order").outcome(WAIT_S).code == "E_CANCELLED"
 
 
-def test_receipts_expire_and_an_expired_key_is_a_new_order(rig, ops, monkeypatch):
+def test_receipts_expire_and_an_expired_key_stays_spent(rig, ops, monkeypatch):
     monkeypatch.setattr("raytx.orchestrator.transaction_log.actor.PURGE_EVERY_S", 0.1)
     rig.settings = Settings(retention_ms=1_000)
     rig.run(transfer, 1, 1)
     rig.run(purchase, key="order")
     until(lambda: ops.stored() is None)
-    assert outcome(rig).value == [120, 80]
+    with pytest.raises(DefiniteError, match="E_KEY_SPENT"):
+        outcome(rig)
+    rig.run(transfer, 1, 1)
     until(lambda: sql(rig.urls[0], RECEIPTS) == 1)
     assert ops.violations() == []
 

@@ -188,7 +188,8 @@ def test_a_surviving_client_charges_no_card_twice(billing, way, flow, parked) ->
         send("bob")
         until(lambda: (keys(caller, parked=True), charges()), ([parked], ["ann/1", "bob/1"]))
         (work,) = billing.ask("reconcile")["parked"]
-        assert (work["key"], work["provider_key"]) == (parked, None)
+        assert work["key"] == parked
+        assert f"{work['provider_key']}charge-prepare" in billing_app.charged
         assert "--not-served" in billing.run("retry", parked, "--json").stdout
         billing.ask(*work["if_served"]["command"].split()[1:])
         assert charges() == ["ann/1", "bob/1"]
