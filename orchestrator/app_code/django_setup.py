@@ -38,8 +38,7 @@ def import_with_django(
         DefiniteError: E_CONFIG if the module needs Django, but nothing names the settings.
     """
     if name not in sys.modules and (settings := _settings_for(name)):
-        name_settings(settings)
-        _set_up()
+        set_up_django(settings)
     try:
         return load(name)
     except Exception as error:
@@ -53,6 +52,12 @@ def import_with_django(
             ) from error
     _set_up()
     return load(name)
+
+
+def set_up_django(settings: str) -> None:
+    """Call `django.setup()` with a project's settings, unless it has been called."""
+    name_settings(settings)
+    _set_up()
 
 
 def name_settings(settings: str) -> None:

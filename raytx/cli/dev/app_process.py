@@ -21,6 +21,7 @@ from starlette.types import Receive, Scope, Send
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.dev.fresh_start import start_afresh, supplied_databases
 from raytx.cli.dev.outside_files import imported_from_outside
+from raytx.cli.dev.preloading import libraries_in_use
 from raytx.cli.dev.terminal import OrderLines, WarningLines, name_orders, say
 from raytx.cli.login_links import console_link, docs_link, shown_link
 from raytx.cli.options import DATA_DEFAULT
@@ -160,7 +161,8 @@ def _imported(folder: DevFolder, path: str) -> App:
     try:
         return load_app(path)
     finally:
-        folder.note(outside_files=imported_from_outside(Path.cwd(), sys.exception()))
+        outside_files = imported_from_outside(Path.cwd(), sys.exception())
+        folder.note(outside_files=outside_files, libraries=libraries_in_use())
 
 
 def _databases(folder: DevFolder, project: Project, feature: str) -> "DevDatabases":

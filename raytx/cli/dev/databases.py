@@ -13,6 +13,7 @@ from typing import Any, Final
 from raytx.actors.runtime.databases.connector import has_url, url_variable
 from raytx.actors.runtime.databases.port import IdleLimit
 from raytx.cli.dev.folder import DevFolder
+from raytx.cli.dev.migration_state import is_up_to_date
 from raytx.cli.dev.private_server import PrivateServer, is_private, listening_port, socket_folder
 from raytx.cli.dev.terminal import say
 from raytx.deploy.databases.own_databases import deployed_databases
@@ -42,6 +43,7 @@ class DevDatabases:
     def __init__(self, folder: DevFolder, project: Project) -> None:
         self._folder = folder
         self._project = project
+        self._names = set[str]()
         self._new = set[str]()
         self._hidden: dict[str, str] = {}
         self._supplied = [name for name in project.database_variables if self._is_supplied(name)]
@@ -107,6 +109,7 @@ class DevDatabases:
         return not has_url(service) and tables.takes_url_from_variable(service)
 
     def _create(self, name: str) -> None:
+        self._names.add(name)
         if not tables.create_database(self._server, name):
             return
         self._new.add(name)
@@ -135,6 +138,11 @@ class DevDatabases:
     def _migrate(self) -> None:
         if not self._project.migrate or self._supplied:
             return
+        # A command may do more than migrate, so it runs at each start, and until it succeeds.
+        has_run = self._folder.notes().last_migrate == self._project.migrate and not self._new
+        if has_run and is_up_to_date(self._project, self._server, self._names):
+            return
+        self._folder.note(last_migrate="")
         # Only the app can finish these, so a migration would wait for their locks forever.
         with tables.connected(self._server, "postgres") as connection:
             has_votes = connection.value("SELECT EXISTS (SELECT FROM pg_prepared_xacts)")
@@ -144,6 +152,7 @@ class DevDatabases:
             tables.migrate(
                 self._project, self._server, self._urls, lambda text: say(text, "yellow")
             )
+            self._folder.note(last_migrate=self._project.migrate)
 
     def _fill_all(self, services: list[Any]) -> None:
         users = defaultdict[str, list[str]](list)
