@@ -116,8 +116,9 @@ _META: Final = (
 def chunks_of(kind: str, snapshot: StoreSnapshot) -> Iterator[tuple[Table, list[Columns]]]:
     tables = _LOG if kind == LOG_KIND else _SERVICE
     for table in tables:
+        columns = snapshot.ledger_columns if table.name == "ledger" else table.columns
         rows = snapshot.stream(
-            f"SELECT {table.columns} FROM {snapshot.prefix}{table.name} ORDER BY {table.key}"
+            f"SELECT {columns} FROM {snapshot.prefix}{table.name} ORDER BY {table.key}"
         )
         while chunk := list(islice(rows, CHUNK_ROWS)):
             yield table, chunk

@@ -17,14 +17,7 @@ from raytx.orchestrator.storage.log_rows import (
     load_begun,
     other_sequences,
 )
-from raytx.orchestrator.storage.tables import (
-    LEDGER_COLUMNS,
-    OPEN_STATES,
-    PURGED,
-    Columns,
-    Rows,
-    Sql,
-)
+from raytx.orchestrator.storage.tables import OPEN_STATES, PURGED, Columns, Rows, Sql
 from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.erasure import ERASED, ERASED_TEXT, erased
 from raytx.orchestrator.wire.messages import Parent
@@ -108,7 +101,7 @@ def erase_ledger_rows(
     yet = "yet" if can_finish else "and is not deployed: deploy it again"
     for (txn,) in sql.rows_in(f"SELECT txn FROM {sql.prefix}locks WHERE txn IN", transactions):
         problem = f"it has not released the locks of {txn} {yet}"
-    query = f"SELECT {LEDGER_COLUMNS} FROM {sql.prefix}ledger WHERE txn IN"
+    query = f"SELECT {sql.ledger_columns} FROM {sql.prefix}ledger WHERE txn IN"
     for *content, crc in sql.rows_in(query, transactions):
         txn, step, _, state, _, request, result, code, message = content[:9]
         if _row_crc(content) != crc:

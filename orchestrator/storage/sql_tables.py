@@ -41,7 +41,6 @@ from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
     BEFORE_SLEEPERS,
     CALL_COLUMNS,
-    LEDGER_COLUMNS,
     LOCK_COLUMNS,
     OPEN_STATES,
     VOTE_COLUMNS,
@@ -140,9 +139,8 @@ class SqlServiceTables(ServiceTables):
     sql: Sql
 
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:
-        return self.sql.rows_in(
-            f"SELECT {LEDGER_COLUMNS} FROM {self.sql.prefix}ledger WHERE txn IN", transactions
-        )
+        query = f"SELECT {self.sql.ledger_columns} FROM {self.sql.prefix}ledger WHERE txn IN"
+        return self.sql.rows_in(query, transactions)
 
     def values(self, keys: Sequence[str]) -> list[Columns]:
         return self.sql.rows_in(

@@ -14,6 +14,7 @@ from raytx.actors.runtime.steps.ledger import Key, Retention, Row
 from raytx.actors.runtime.steps.work import UNASKED, Work
 from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.storage.sqlite.long_requests import INLINE_BYTES_MAX
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.wire.ids import began_ms_of, make_id
 from raytx.orchestrator.wire.messages import Command, Kind
@@ -227,7 +228,10 @@ class ServiceBatches:
         if not self.ids or rng.random() < 0.6:
             began_ms = self.now_ms + rng.choices([0, -2 * DAY_MS, DAY_MS], [20, 1, 1])[0]
             self.ids.append(make_id(began_ms, rng.choice([0, 255]), 1, len(self.ids)))
-        request = encode_plain({"quantity": rng.randint(1, 7), "label": rng.choice(TEXTS)})
+        fields = {"quantity": rng.randint(1, 7), "label": rng.choice(TEXTS)}
+        if len(self._steps) % 3 == 0:
+            fields["remark"] = "r" * INLINE_BYTES_MAX
+        request = encode_plain(fields)
         txn = self.ids[-1] if rng.random() < 0.97 else "nonsense\0"
         operation = rng.choices(["take", "slow", "tell", "gone"], [8, 4, 3, 1])[0]
         self._steps.append(

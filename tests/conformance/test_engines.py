@@ -92,7 +92,7 @@ BROKEN = [
     (run_log, "memory.log_tables:LogContents.forget", "needs_row(begun)", "False"),
     (run_service, f"{SERVICE}.write", "in changes.deleted", "in ()"),
     (run_service, f"{SERVICE}._write_notes", "changes.epochs", "()"),
-    (run_service, f"{SERVICE}.write", "+ changes.replaced", ""),
+    (run_service, f"{SERVICE}.write", "in changes.answered", "in ()"),
     (run_service, PURGE, "not in OPEN_STATES", "not in ()"),
     (run_service, PURGE, "not in exempt", "not in ()"),
     (run_service, PURGE, "txn < end", "False"),

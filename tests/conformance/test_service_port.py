@@ -45,6 +45,21 @@ def test_lock_rows_are_written_replaced_and_deleted(engine, name) -> None:
         assert not any(map(is_whole_lock, damaged))
 
 
+@pytest.mark.parametrize("first", [b"", b"short", b"long" * 9_000], ids=len)
+@pytest.mark.parametrize("second", [b"", b"brief", b"vast" * 9_000], ids=len)
+def test_an_answer_keeps_a_request_and_a_replacement_changes_it(engine, name, first, second):
+    txn = IDS[0]
+    asked = (txn, "a", "pay", 5, b"print", first, b"", "", "", 1, 7, 0, 11)
+    answer = (1, b"result", "NO", "why", 2, 8, 9, 12)
+    other = (txn, "a", "book", 0, b"other", second, b"", "", "", 3, 7, 0, 13)
+    with closing(engine(name).open_service()) as tables:
+        commit(tables, new=[asked])
+        commit(tables, answered=[(*answer, txn, "a")])
+        assert tables.ledger_rows([txn]) == [(txn, "a", "pay", 1, b"print", first, *answer[1:])]
+        commit(tables, replaced=[other])
+        assert tables.ledger_rows([txn]) == [other]
+
+
 def test_a_scan_returns_keys_in_python_sort_order(engine, name) -> None:
     with closing(engine(name).open_service()) as tables:
         commit(tables, values=[(key, key.encode(), 7) for key in [*KEYS, "a gone"]])

@@ -18,7 +18,7 @@ from raytx.actors.runtime.stored_state.store_reader import checked_items
 from raytx.orchestrator.app_code.user_code import context_maker
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
-from raytx.orchestrator.storage.tables import ANY_LENGTH, LEDGER_COLUMNS, Columns, StoreSnapshot
+from raytx.orchestrator.storage.tables import ANY_LENGTH, Columns, StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes
 from raytx.orchestrator.wire.messages import Command, Committing, Kind
 
@@ -81,7 +81,8 @@ def unapplied_votes(
 
 
 def _holds(store: StoreSnapshot, committing: Mapping[str, Committing]) -> Iterator[Columns]:
-    query = f"SELECT {LEDGER_COLUMNS} FROM {store.prefix}ledger WHERE state = {RowState.PREPARED:d}"
+    table = f"{store.prefix}ledger"
+    query = f"SELECT {store.ledger_columns} FROM {table} WHERE state = {RowState.PREPARED:d}"
     for columns in store.stream(f"{query} ORDER BY txn, step || ''"):
         row = row_of(columns)
         if row is None:

@@ -198,7 +198,7 @@ def decide(
         return EXPIRED_TABLE[command.kind]
     action = TABLE[row.state, command.kind]
     repeats = action is _STORED_VOTE or action is _ASK_AGAIN
-    if repeats and row.fingerprint != fingerprint_of(command.operation, command.request):
+    if repeats and row.fingerprint != _fingerprint(command, row):
         return Action.OTHER_REQUEST
     return action
 
@@ -315,8 +315,8 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
     )
 
 
-def prepared(command: Command, result: bytes, now_ms: int) -> Row:
-    return _first(command, _PREPARED, result, now_ms)
+def prepared(command: Command, result: bytes, now_ms: int, asked: Row | None = None) -> Row:
+    return _first(command, _PREPARED, result, now_ms, earlier=asked)
 
 
 def performed(command: Command, result: bytes, now_ms: int) -> Row:
@@ -346,6 +346,8 @@ def _first(
     result: bytes,
     now_ms: int,
     refusal: tuple[str, str] = ("", ""),
+    *,
+    earlier: Row | None = None,
 ) -> Row:
     code, message = refusal
     return Row(
@@ -353,7 +355,7 @@ def _first(
         command.step,
         command.operation,
         state,
-        fingerprint_of(command.operation, command.request),
+        _fingerprint(command, earlier),
         command.request,
         result,
         code,
@@ -362,6 +364,14 @@ def _first(
         now_ms,
         0 if state is _PREPARED or state is _ASKED else now_ms,
     )
+
+
+def _fingerprint(command: Command, row: Row | None) -> bytes:
+    """Comparing a long request with that of its row takes much less time than hashing it."""
+    operation = command.operation
+    if row and row.fingerprint and row.operation == operation and row.request == command.request:
+        return row.fingerprint
+    return fingerprint_of(operation, command.request)
 
 
 class Fence:

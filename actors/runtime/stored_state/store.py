@@ -13,6 +13,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -51,6 +52,7 @@ _PREPARED = RowState.PREPARED
 # This sentinel cannot be an encoded value, because msgpack never uses this byte.
 _MISS: Final = b"\xc1"
 
+_call_of = attrgetter("operation", "fingerprint", "request")
 _encode = msgspec.msgpack.Encoder().encode
 decode_lock = msgspec.msgpack.Decoder(LockRow).decode
 
@@ -246,11 +248,14 @@ class Store:
         new = [_columns(row) for key, row in rows.items() if key not in was]
         changed = []
         voted = []
+        answered = []
         for key in filter(was.__contains__, rows):
-            if was[key].state is _ASKED:
-                voted.append(_columns(rows[key]))
-            else:
+            if was[key].state is not _ASKED:
                 changed.append(_transition(rows[key]))
+            elif _call_of(was[key]) == _call_of(rows[key]):
+                answered.append(_answer(rows[key]))
+            else:
+                voted.append(_columns(rows[key]))
         # Writing in key order is faster, and `value_crc` is inlined for speed.
         put = [
             (key, bytearray(value), zlib.crc32(value, zlib.crc32(key.encode())))
@@ -260,6 +265,7 @@ class Store:
         has_deletions = len(put) < len(values)
         gone = [(key,) for key, value in values.items() if value is None] if has_deletions else []
         changes = ServiceChanges(new, voted, changed, put, gone, list(epochs.items()))
+        changes.answered = answered
         if self.retention is not self._stored_retention:
             retention = self.retention.watermark_ms, sorted(self.retention.exempt)
             changes.meta.append(("retention", _encode(retention)))
@@ -444,6 +450,21 @@ def _columns(row: Row) -> tuple[object, ...]:
         row.prepared_ms,
         row.finished_ms,
         row_crc(row),
+    )
+
+
+def _answer(row: Row) -> tuple[object, ...]:
+    return (
+        int(row.state),
+        bytearray(row.result),
+        row.code,
+        row.message,
+        row.attempts,
+        row.prepared_ms,
+        row.finished_ms,
+        row_crc(row),
+        row.transaction,
+        row.step,
     )
 
 

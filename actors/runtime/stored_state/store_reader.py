@@ -49,7 +49,7 @@ class StoreReader:
     ) -> None:
         self._sql = snapshot
         self._audit = audit
-        self._select = f"SELECT {LEDGER_COLUMNS} FROM {snapshot.prefix}ledger"
+        self._select = f"SELECT {snapshot.ledger_columns} FROM {snapshot.prefix}ledger"
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
         """Yield the ledger rows of the app's steps, or those of one transaction, in id order.

@@ -68,6 +68,10 @@ class ServiceContents(Contents):
             # Binary values arrive as bytearrays.
             binary = bytes(fingerprint), bytes(request), bytes(result)
             self._put((txn, step, operation, state, *binary, *rest))
+        for state, result, *rest, txn, step in changes.answered:
+            if was := self.ledger.get(txn, {}).get(step):
+                _, _, operation, _, fingerprint, request, *_ = was
+                self._put((txn, step, operation, state, fingerprint, request, bytes(result), *rest))
         for state, attempts, finished_ms, crc, txn, step in changes.finished:
             if was := self.ledger.get(txn, {}).get(step):
                 _, _, operation, _, *contents, _, prepared_ms, _, _ = was
@@ -169,5 +173,5 @@ def ledger_history(journal: Journal) -> Iterator[Columns]:
             for txn, step, operation, state, *_ in changes.new + changes.replaced:
                 operations[txn, step] = operation
                 yield txn, step, operation, state
-            for state, _, _, _, txn, step in changes.finished:
+            for state, *_, txn, step in changes.answered + changes.finished:
                 yield txn, step, operations.get((txn, step), ""), state

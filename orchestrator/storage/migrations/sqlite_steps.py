@@ -143,6 +143,18 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     called_ms INTEGER NOT NULL,  -- 0: no call has left
     noted_ms INTEGER NOT NULL,
     PRIMARY KEY (txn, step)
-) WITHOUT ROWID"""
+) WITHOUT ROWID""",
+        """CREATE TABLE long_requests (  -- of ledger rows whose own `request` is empty
+    txn TEXT NOT NULL,
+    step TEXT NOT NULL,
+    request BLOB NOT NULL,
+    PRIMARY KEY (txn, step)
+)""",
+        """CREATE TRIGGER request_purged AFTER DELETE ON ledger BEGIN
+    DELETE FROM long_requests WHERE txn = old.txn AND step = old.step;
+END""",
+        """CREATE TRIGGER request_erased AFTER UPDATE OF request ON ledger BEGIN
+    DELETE FROM long_requests WHERE txn = old.txn AND step = old.step;
+END""",
     ),
 )

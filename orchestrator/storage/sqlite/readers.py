@@ -13,6 +13,7 @@ from raytx.orchestrator.storage.migrations.sqlite_steps import (
 )
 from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, refused
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
+from raytx.orchestrator.storage.sqlite.long_requests import LONG_REQUESTS, WHOLE_LEDGER_COLUMNS
 from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, check_readable
 from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
 from raytx.orchestrator.storage.tables import (
@@ -81,6 +82,8 @@ class SqliteSnapshot(SqliteSql, StoreSnapshot):
         tables = {name for (name,) in self.rows("SELECT name FROM sqlite_master")}
         own = ADDED_TO_SERVICES if "ledger" in tables else ADDED_TABLES.keys() - ADDED_TO_SERVICES
         self._note_missing(own - tables)
+        if LONG_REQUESTS in tables:
+            self.ledger_columns = WHOLE_LEDGER_COLUMNS
 
     def _check(self) -> None:
         """Refuse a database of another kind or schema."""
