@@ -9,6 +9,8 @@ import psycopg
 
 from raytx.testing.postgres_server import PostgresServer, find_programs
 from release.reading import folder
+import shutil
+from raytx.orchestrator.storage.system import state_folder
 
 # The samples of data format 3, which have the contents of the directories with the same names.
 DUMPS = ("shop_killed", "library")
@@ -30,6 +32,8 @@ def restore(name: str, server: PostgresServer, source: Path = FOLDER) -> str:
 
 
 def load(name: str, server: PostgresServer, source: Path) -> None:
+    # The mark of an earlier test with this sample would reveal a restore.
+    shutil.rmtree(state_folder() / "marks", ignore_errors=True)
     with psycopg.connect(server.url) as connection:
         connection.execute(lzma.decompress((source / f"{name}.sql.xz").read_bytes()))
 
@@ -53,6 +57,14 @@ def dump(name: str, server: PostgresServer, to: Path) -> None:
 
 def dump_schemas(name: str, server: PostgresServer, to: Path) -> None:
     script = subprocess.check_output(
-        [find_programs() / "pg_dump", "--no-owner", "--rows-per-insert=500", "-n", f"{name}*", server.url])
+        [
+            find_programs() / "pg_dump",
+            "--no-owner",
+            "--rows-per-insert=500",
+            "-n",
+            f"{name}*",
+            server.url,
+        ]
+    )
     # Without commands of psql
     (to / f"{name}.sql.xz").write_bytes(lzma.compress(re.sub(rb"(?m)^\\.*\n", b"", script)))
