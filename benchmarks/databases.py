@@ -125,7 +125,7 @@ def main() -> None:
             "DatabaseService": (partial(raytx, "database_app"), pair)
         }
         if options.mysql:
-            from raytx.testing.mysql_server import MysqlServer  # noqa: PLC0415 - PyMySQL is an extra
+            from benchmarks.mysql_server import MysqlServer  # noqa: PLC0415 - PyMySQL is an extra
 
             mixed = [pair[0], stack.enter_context(MysqlServer(options.dir))]
             systems["with MySQL"] = partial(raytx, "database_app"), mixed

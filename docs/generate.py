@@ -38,7 +38,10 @@ from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import TransactionState
-from raytx.testing.simulation.failure_catalogue import ROWS, Made
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+
+from simulation.engine.failure_catalogue import ROWS, Made
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

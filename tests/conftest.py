@@ -26,7 +26,8 @@ from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.telemetry.event_log import configure_logging
-from raytx.testing.simulation.failure_catalogue import FAILURES, Made, Marks
+from simulation import engine  # noqa: F401 - turns on raytx's own checks
+from simulation.engine.failure_catalogue import FAILURES, Made, Marks
 from subjects import GATE, OTHERS
 from unit_guard import forbidden_calls, pytest_runtest_protocol, pytest_runtest_teardown  # noqa: F401 - a fixture and hooks
 

@@ -15,7 +15,7 @@ def new_mysql(tmp_path_factory):
     """The README's commands need no server, but CI installs one and must fail if it is missing."""
     if not (shutil.which("mysqld") and find_spec("pymysql")) and not os.environ.get("CI"):
         pytest.skip("MySQL is not installed")
-    from raytx.testing.mysql_server import MysqlServer  # noqa: PLC0415 - PyMySQL is an extra
+    from benchmarks.mysql_server import MysqlServer  # noqa: PLC0415 - PyMySQL is an extra
 
     template = tmp_path_factory.mktemp("mysql") / "data"
     # A server creates its own id and certificates if these files are missing.

@@ -22,10 +22,11 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from raytx.testing.run_all import CheckPlan, run_all
-from raytx.testing.simulation.failure_catalogue import REASONS_MAX, ROWS, Marks
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-TESTS = Path(__file__).resolve().parents[1]
+from raytx.testing.run_all import CheckPlan, run_all
+from simulation.engine.failure_catalogue import REASONS_MAX, ROWS, Marks
+
 SAGAS = (
     "raytx.actors.shop:place_order",
     "raytx.actors.shop:return_items",
@@ -110,9 +111,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         done = run_all(plan)
         held = held and done.ok
         for name, swept in done.sweeps.items():
-            occurrences.add(f"sweep of {name}", swept.marks.counts)
+            occurrences.add(f"sweep of {name}", swept.failures)
         for name, explored in done.explored.items():
-            occurrences.add(f"{explored.schedules:,} schedules of {name}", explored.marks.counts)
+            occurrences.add(
+                f"{explored.schedules:,} schedules of {name}", explored.reached.failures
+            )
     if asked.save:
         occurrences.write(asked.save)
         if held:
@@ -206,5 +209,4 @@ def _verdict(occurrences: Occurrences, *, held: bool, short: bool) -> int:
 
 
 if __name__ == "__main__":
-    sys.path.insert(0, str(TESTS))
     sys.exit(main())

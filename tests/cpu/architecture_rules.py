@@ -121,13 +121,13 @@ CONTRACT_LAYERS = (
     *("earlier_holds", "branch", "further_runs", "further_samples", "check"),
 )
 SIMULATION_LAYERS = (
-    *("seeded_random", "fault_options", "failure_catalogue", "workload", "horizon"),
-    *("observers", "stores", "world", "processes", "clusters", "checks", "callers", "operations"),
+    *("seeded_random", "fault_options", "decoders", "layers", "workload", "horizon"),
+    *("observers", "stores", "world", "processes", "clusters", "checks", "callers"),
     *("schedule", "simulator", "search", "sweeps", "databases", "scenario"),
 )
 TESTING_LAYERS = (
     *("budget", "clock", "fake_limits", "fakes", "outside", "benches"),
-    *("disk", "postgres_server", "mysql_server"),
+    *("disk", "postgres_server"),
     *("databases", *(f"databases.{name}" for name in SCRATCH_LAYERS)),
     *("private_databases", "temporary_servers"),
     *("contract", *(f"contract.{name}" for name in CONTRACT_LAYERS)),

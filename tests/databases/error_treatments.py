@@ -22,6 +22,7 @@ import psycopg
 import pymysql
 import sqlalchemy as sa
 
+from benchmarks.mysql_server import MysqlServer
 from raytx import DatabaseService
 from raytx.actors.runtime.databases.access import DatabaseAccess
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
@@ -33,7 +34,6 @@ from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.testing.mysql_server import MysqlServer
 from raytx.testing.postgres_server import PostgresServer
 
 SQLSTATES = [*sorted(code for code in psycopg.errors._sqlcodes if len(code) == 5), "ZZ999"]

@@ -17,7 +17,6 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import Simulator, tell
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -43,6 +42,7 @@ from simulation import (
     transfers,
     waiters,
 )
+from simulation.engine.observers.situations import Situation, described
 from simulation.shortcuts import SHORTCUTS_EVERY, with_shortcuts
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
@@ -147,7 +147,7 @@ def hunt(
             print(replay_command(run, _workload_of(run.seed, only)), flush=True)
         if told and not keep_going:
             break
-    print(found.reached)
+    print(described(found.reached))
     situations = found.reached.situations
     print(
         f"{found.schedules + found.idle:,} schedules in {found.cpu_s:.0f} CPU s: "

@@ -160,7 +160,7 @@ class Payouts(Workload):
         own = (text for text in errors if "CHANGED" not in text)
         return (text for text in own if "the flow raised" in text or "E_REPLAY" in text)
 
-    def _raytx_watch(self, cluster: SimulatedCluster) -> None:
+    def watch(self, cluster: SimulatedCluster) -> None:
         PayoutChecks(cluster)
 
 

@@ -12,10 +12,10 @@ from raytx.orchestrator.wire.records import Decision
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.operations.payments import Payments, request_of
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.databases.faults import ANOTHER_WRITER, ROWS
 from simulation.databases.model import Model, with_empty_databases
+from simulation.engine.operations.payments import Payments, request_of
 from simulation.generated import BLOCK, Input
 from simulation.generated_sql import Tables
 from simulation.programs import Carrier, Op, Program

@@ -140,7 +140,7 @@ class Transfers(Workload):
             options = replace(options, restore_after_ms=60_000)
         return options if rng.between("faults", 0, 2) else without_faults(options)
 
-    def _raytx_bystanders(self, options: Options, orders: Sequence[Begun]) -> Iterator[Begun]:
+    def bystanders(self, options: Options, orders: Sequence[Begun]) -> Iterator[Begun]:
         if options != without_faults(options):
             return
         plans = [plan_of("order", decode_plain(begun.input)["number"]) for begun in orders]

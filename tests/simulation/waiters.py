@@ -130,7 +130,7 @@ class Checkouts(Workload):
         )
         return options if rng.between("faults", 0, 2) else without_faults(options)
 
-    def _raytx_bystanders(self, options: Options, orders: Sequence[Begun]) -> Iterator[Begun]:
+    def bystanders(self, options: Options, orders: Sequence[Begun]) -> Iterator[Begun]:
         if options == without_faults(options):
             for begun in orders:
                 if plan_of("order", decode_plain(begun.input)["number"]).role == "bystander":

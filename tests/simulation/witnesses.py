@@ -10,9 +10,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, run_cases, run_searches
+from simulation.engine.observers.situations import Situation
 from simulation.hunt import replay_command, run_case
 
 KNOWN = Path(__file__).with_suffix(".json")

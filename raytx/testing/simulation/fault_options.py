@@ -20,7 +20,9 @@ OVERTIME_MS = 60_000
 class Options:
     """The load and the faults of one simulated run.
 
-    Times are in ms of the simulated clock; probabilities are between 0 and 1.
+    Times are in ms of the simulated clock; probabilities are between 0 and 1. The options for
+    migrations, erasures, the feed, exports, handovers, restores, redrives and simulated databases
+    take effect only in raytx's own tests.
 
     Attributes:
         shards: the number of shards.
@@ -69,8 +71,7 @@ class Options:
         wait_ms: how long a submit waits in the client while its shard is full.
         lookup: the probability that callers look up a transaction by its key.
         reloads: how often the app is deployed again while its client keeps running.
-        calm: the number of transactions that run after all faults have ended. None of them may need
-            a retry.
+        calm: the number of transactions that run after all faults have ended.
         apply_wait_ms: how long an outcome waits for the services to apply it.
         first_example: the number of the first transaction's sample input.
         mix: the probability that a transaction's flow is drawn from all flows of the app, instead

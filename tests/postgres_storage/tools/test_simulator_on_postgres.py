@@ -65,7 +65,7 @@ def test_schedules_and_trials_start_from_the_same_state_and_find_a_broken_engine
         options = Options(zombies=3, disk_error=0.1)
         first = simulator.run(1, options)
         assert first.violation is None
-        assert first.marks.counts["66"], "no predecessor has lost its claim"
+        assert first.reached.failures["66"], "no predecessor has lost its claim"
         reload = simulator.run(1, Options(reloads=1, handover=True, phase_ms=10))
         assert reload.violation is None
         assert any(what == "handover" for _, what, _ in reload.trace)

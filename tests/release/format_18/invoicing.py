@@ -1,5 +1,7 @@
 """An app whose renewals send invoice numbers to a provider, and take other numbers in a rerun."""
 
+from datetime import timedelta
+
 from pydantic import BaseModel
 
 from raytx import App, Call, Event, Flow, SerializableService, Service, State, Tx
@@ -19,6 +21,7 @@ class InvoiceNumbers(SerializableService):
 
 class Collector(Service):
     name, call_ms_max, is_down = "collector", 200, False
+    keys_kept_ms = timedelta.max
 
     async def prepare_charge(self, call: Call, invoice: int) -> int:
         if Collector.is_down:

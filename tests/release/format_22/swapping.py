@@ -1,5 +1,7 @@
 """An app in which two opposed swaps deadlock, so that one of them rewinds."""
 
+from datetime import timedelta
+
 from pydantic import BaseModel
 
 from raytx import Abort, App, Call, Event, Flow, NotYet, SerializableService, Service, State, Tx
@@ -20,6 +22,7 @@ class Desks(SerializableService):
 
 class Porter(Service):
     name, call_ms_max, callers = "porter", 200, set()
+    keys_kept_ms = timedelta.max
 
     async def prepare_carry(self, call: Call, uses: int) -> int | NotYet:
         self.callers.add(call.transaction)

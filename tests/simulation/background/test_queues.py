@@ -15,8 +15,8 @@ from raytx import App, Call, Flow, NotYet, RateLimit, Service, Tx
 from raytx.actors.runtime.providers.call_queues import Slots
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.testing import Scenario, given
-from raytx.testing.simulation.observers import call_rates
 from raytx.testing.simulation.sweeps.scripted_cluster import ScriptedCluster
+from simulation.engine.observers import call_rates
 
 
 class Job(BaseModel):

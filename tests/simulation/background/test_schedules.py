@@ -12,10 +12,10 @@ from raytx.orchestrator.wire.messages import ActKind, Tick
 from raytx.orchestrator.wire.records import Act, Begun
 from raytx.orchestrator.wire.statuses import RunningSchedule
 from raytx.testing import given
-from raytx.testing.simulation.checks.starts import missing_ticks
 from raytx.testing.simulation.horizon import schedule_states
 from simulation.club import Entry, booking
 from simulation.club_cluster import Driven, driven, in_ms
+from simulation.engine.checks.starts import missing_ticks
 from simulation.scheduled_apps import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
 
 

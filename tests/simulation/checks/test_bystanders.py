@@ -10,9 +10,9 @@ from raytx.orchestrator.core.policy import holds
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 from raytx.orchestrator.wire.stored_messages import reason_in
 from raytx.testing import Options
-from raytx.testing.simulation.checks.bystanders import lost_work
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from simulation import waiters
+from simulation.engine.checks.bystanders import lost_work
 from simulation.generated import BLOCK
 from simulation.transfers import simulator
 

@@ -27,9 +27,9 @@ from raytx.orchestrator.wire.records import Decided, Decision, Parked, Staged, e
 from raytx.orchestrator.wire.replacements import Replacement
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
-from raytx.testing.simulation.observers.calm_phase import CalmPhase, Deadlocks
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
+from simulation.engine.observers.calm_phase import CalmPhase, Deadlocks
 
 Sent = tuple[str, bytes]
 

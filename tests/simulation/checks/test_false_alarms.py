@@ -13,8 +13,8 @@ from raytx.orchestrator.wire.records import TransactionState
 from raytx.testing import Options
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.processes.service import SimulatedService
 from seeded.catch import simulator
+from simulation.engine.processes.service_timing import PromptService
 from tests.comparison.orders import Goal, Order, pay
 from tests.comparison.orders import Workload as ComparedWorkload
 from tests.comparison.shop import simulate
@@ -99,7 +99,7 @@ def test_an_outcome_may_lack_the_result_of_a_parked_step() -> None:
 
 
 def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
-    replied = SimulatedService._replied
+    replied = PromptService._replied
     late_votes = []
 
     def observed(service, sender, reply):
@@ -109,7 +109,7 @@ def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
         return replied(service, sender, reply)
 
     options = Options(transactions=6, cancel=0.8, decline=0.2, slow_disk_ms=200, delay_ms=30)
-    with patch.object(SimulatedService, "_replied", observed):
+    with patch.object(PromptService, "_replied", observed):
         pass_until(lambda _: any(late_votes), "purchase", options)
 
 

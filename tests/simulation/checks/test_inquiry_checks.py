@@ -10,14 +10,14 @@ from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Staged
 from raytx.testing import Options
-from raytx.testing.simulation.processes.service import INQUIRIES_ASLEEP_MAX, SimulatedService
+from simulation.engine.processes.service_timing import INQUIRIES_ASLEEP_MAX, PromptService
 
 SLEEPER = make_id(5, 7, 1, 1)
 
 
 @pytest.fixture
-def service() -> SimulatedService:
-    service = object.__new__(SimulatedService)
+def service() -> PromptService:
+    service = object.__new__(PromptService)
     vars(service).update(
         role="depot",
         cluster=Mock(faulty=False, shards=2, now_ms=10_000, options=Options(in_doubt_after_ms=400)),

@@ -10,7 +10,7 @@ from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.steps.locks import Entry, LockTable, net_of
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.messages import Command, Kind, LockWait, Reply, Status
-from raytx.testing.simulation.observers.needless_waits import NeedlessWait, WaitCheck
+from simulation.engine.observers.needless_waits import NeedlessWait, WaitCheck
 from simulation.planted import is_found
 
 

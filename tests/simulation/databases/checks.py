@@ -11,10 +11,10 @@ from raytx.orchestrator.wire.messages import BUILT_IN, epoch_of_execution, first
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.operations.orders import begun_of, key_of
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.server import Prepared, Server
+from simulation.engine.observers.situations import Situation
+from simulation.engine.operations.orders import begun_of, key_of
 
 Findings = Iterator[tuple[Guarantee, str]]
 # The name and result of each step.

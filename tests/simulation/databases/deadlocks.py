@@ -9,9 +9,9 @@ from raytx.orchestrator.core.state import views
 from raytx.orchestrator.wire.messages import A_WORKER
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from simulation.databases.service import SimulatedDatabaseService
+from simulation.engine.observers.situations import Situation
 
 LOOK_EVERY_MS = 60
 # This leaves time for several wounds, and is below the default lock timeout.

@@ -13,9 +13,9 @@ from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import LoggedStep, Resolved, StoredTransaction
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.operations.orders import key_of
 from simulation.databases.server import Effect, Prepared, Server
+from simulation.engine.observers.situations import Situation
+from simulation.engine.operations.orders import key_of
 
 Findings = Iterator[tuple[Guarantee, str]]
 _HANDLERS = {Kind.COMMIT: Direct.COMMIT, Kind.ROLLBACK: Direct.UNDO}

@@ -10,12 +10,12 @@ from raytx.actors.runtime.databases.protocol.barriers import Stage, owner_of
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.operations.orders import key_of
-from raytx.testing.simulation.operations.payments import ProviderRequest
 from raytx.testing.simulation.stores.database_model import Moment
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.lanes import DELAYS_MS, gives_way
 from simulation.databases.server import Contents, Prepared, Savepoint, Server
+from simulation.engine.operations.orders import key_of
+from simulation.engine.operations.payments import ProviderRequest
 
 
 def hand_over(

@@ -38,10 +38,10 @@ from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, OrderName
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from simulation.databases.replaced_shards import replace_shard_sometimes
 from simulation.databases.server import Blocked, OpenTransaction, Outdated, RowWait, Savepoint
+from simulation.engine.observers.situations import Situation
 
 VOTES_MAX = 100
 # The connection breaks before a job, after it, or while the server has yet to run it. Or the job

@@ -9,9 +9,9 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.testing.simulation.callers.operator import WHO, WHY
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.observers.situations import Situation
 from simulation.databases.server import Server
 from simulation.databases.service import SimulatedDatabaseService
+from simulation.engine.observers.situations import Situation
 
 # The services get time to act first, so that their mistakes show.
 LOOK_EVERY_MS = 3_500

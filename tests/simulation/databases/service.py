@@ -28,17 +28,17 @@ from raytx.orchestrator.wire.messages import (
     Status,
 )
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
-from raytx.testing.simulation.stores.place import SimulatedPlace
 from raytx.testing.simulation.world import World
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.web import SimulatedWebDatabase
 from simulation.databases.workers import SimulatedWorker
+from simulation.engine.observers.situations import Situation
+from simulation.engine.place import SimulatedPlace
 
 
 def database_process(cluster: World, role: str, number: int) -> SimulatedProcess:

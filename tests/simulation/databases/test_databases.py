@@ -15,12 +15,12 @@ from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
 from raytx.orchestrator.wire.receipt_names import LostPeriod
 from raytx.testing import Options
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.operations.restore import _RestoredCluster
-from raytx.testing.simulation.processes.client import SimulatedClient
 from raytx.testing.simulation.schedule import Run
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.server import Server
+from simulation.engine.observers.situations import Situation
+from simulation.engine.operations.restore import _RestoredCluster
+from simulation.engine.processes.client import CheckedClient
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import simulator
 from simulation.planted import instead, sql_before_begun
@@ -139,8 +139,8 @@ def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(mon
 @pytest.mark.slow
 def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order() -> None:
     """That order may be parked, so the caller may be waiting for the operator."""
-    follow = SimulatedClient._follow
-    act = SimulatedClient.act
+    follow = CheckedClient._follow
+    act = CheckedClient.act
     following = []
     acts = []
 
@@ -154,7 +154,7 @@ def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order
         acts.append(is_resubmitted)
         act(client, *arguments, **finding)
 
-    with patch.multiple(SimulatedClient, _follow=followed, act=acted):
+    with patch.multiple(CheckedClient, _follow=followed, act=acted):
         for run in runs(lookup=1.0, spread_ms=400, slow_disk_ms=400, **LOG_RESTORED):
             assert run.violation is None
             if any(acts):

@@ -12,8 +12,8 @@ from raytx.actors.runtime.databases.protocol.barriers import Stage
 from raytx.actors.runtime.databases.protocol.direct_calls import DirectCall
 from raytx.orchestrator.core.commit import direct_order
 from raytx.testing import Options, check_app, given, with_fakes
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.schedule import Run
+from simulation.engine.observers.situations import Situation
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_direct import simulator
 from simulation.hunt import run_case

@@ -8,12 +8,12 @@ from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.databases.web.early_vote import EarlyVote
 from raytx.testing import Options
-from raytx.testing.simulation.observers.situations import Situation
 from simulation import generated_open
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.server import Server
 from simulation.databases.web import SimulatedWebDatabase
+from simulation.engine.observers.situations import Situation
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_web import simulator
 from simulation.planted import instead, sql_before_begun

@@ -34,9 +34,9 @@ from raytx.actors.runtime.databases.web.envelope import (
 from raytx.actors.runtime.handlers.invocation import read_request
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.testing.simulation.observers.situations import Situation
 from simulation.databases.lanes import DELAYS_MS, LOST, Done, SimulatedDatabase
 from simulation.databases.server import Blocked, OpenTransaction, Prepared, Savepoint
+from simulation.engine.observers.situations import Situation
 
 _FAULTS = ("old replica", "lost response", "late copy", "second copy", "slow app", "abandoned")
 _STATES = {

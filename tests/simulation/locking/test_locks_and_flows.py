@@ -24,13 +24,13 @@ from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled,
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.contract.events import sample_bodies
 from raytx.testing.simulation.checks import invariants
-from raytx.testing.simulation.checks.waits import wrong_events
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.processes.step_checks import StepChecks
 from raytx.testing.simulation.workload import Signal
 from seeded.patching import Edit
 from simulation import generated
 from simulation.clean_runs import run_clean
+from simulation.engine.checks.waits import wrong_events
+from simulation.engine.processes.step_checks import StepChecks
 
 
 @pytest.mark.parametrize(

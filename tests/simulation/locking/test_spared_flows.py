@@ -17,9 +17,9 @@ from raytx.orchestrator.core.policy.locks import STANDSTILL_MS
 from raytx.orchestrator.core.policy.verdicts import Rerun, RuleName
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.testing import Simulator, Workload
-from raytx.testing.simulation.observers import calm_phase
 from simulation.club_cluster import Driven
 from simulation.databases.model import with_empty_databases
+from simulation.engine.observers import calm_phase
 from simulation.generated_sql import Tables
 from simulation.held_shop import Counters
 from simulation.programs import Op, Program

@@ -18,7 +18,7 @@ from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.shard import relay
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.processes.log import SimulatedLog
+from simulation.engine.processes.log import CheckedLog
 from simulation.generated import DAY_MS, Input
 from simulation.programs import Carrier, Machine, Op, Program, Receipt
 
@@ -99,7 +99,7 @@ def _ignore_progress(_log, ids):
     [
         (FlowReplay, "_replay", lambda _: None, "a reload is accepted"),
         (release_check, "progress_of", _ignore_progress, "a reload is accepted"),
-        (SimulatedLog, "is_switching", lambda *_: False, "a reload is accepted"),
+        (CheckedLog, "is_switching", lambda *_: False, "a reload is accepted"),
         (Gate, "close", lambda _: None, "after a reload's last check"),
         (Handover, "_clean_up", lambda _: None, "holds requests after a handover"),
     ],

@@ -12,9 +12,9 @@ from raytx.orchestrator.core.recovery.repeats import Repeats
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options
-from raytx.testing.simulation.operations import immediate_charges, restore
-from raytx.testing.simulation.operations.payments import Payments
 from simulation import repeats
+from simulation.engine.operations import immediate_charges, restore
+from simulation.engine.operations.payments import Payments
 from simulation.planted import BEGUN_WRITES
 from simulation.purchases import simulator
 

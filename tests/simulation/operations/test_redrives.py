@@ -15,9 +15,9 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
 )
 from raytx.testing import Options, given
-from raytx.testing.simulation.checks.invariants import wrong_attempts
 from seeded.patching import Edit
 from simulation import generated, purchases
+from simulation.engine.checks.findings import wrong_attempts
 from simulation.generated import DAY_MS
 from simulation.planted import BEGUN_WRITES
 from stored_data import pharmacy

@@ -13,8 +13,8 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.providers.call_queues import CallQueues, Claim, Group
 from raytx.actors.runtime.providers.rejections import Rejections
 from raytx.testing import Options, given
-from raytx.testing.simulation.observers.call_rates import CallRates, ServedCalls
 from simulation import generated
+from simulation.engine.observers.call_rates import CallRates, ServedCalls
 from simulation.generated import Input
 
 

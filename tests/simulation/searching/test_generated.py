@@ -13,8 +13,8 @@ from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.steps.locks import Entry, LockTable
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
-from raytx.testing.simulation.observers.situations import Situation
 from simulation import programs
+from simulation.engine.observers.situations import Situation
 from simulation.generated import Input, simulator
 from simulation.hunt import report
 from simulation.programs import Machine, Op, Program

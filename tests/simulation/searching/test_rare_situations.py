@@ -15,13 +15,13 @@ from raytx.orchestrator.wire.records import RECORD_SCHEMA, encode
 from raytx.orchestrator.wire.runs import of_reload
 from raytx.testing import given
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.failure_catalogue import ROWS
 from raytx.testing.simulation.fault_options import Options
-from raytx.testing.simulation.operations.supervisor import SimulatedSupervisor
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedCall
 from raytx.testing.simulation.schedule import BOOT_MS, settle
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.simulator import run_opening
+from simulation.engine.failure_catalogue import ROWS
+from simulation.engine.operations.supervisor import SimulatedSupervisor
 from simulation.trips import PLACES, app
 
 TRIP = {"name": "north", "people": 2}

@@ -8,7 +8,6 @@ import pytest
 
 from raytx.orchestrator.core.policy import tries
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.testing.simulation.checks.subflows import excess_keys
 from simulation.box_office import (
     BUG,
     DECLINED_CALL,
@@ -25,6 +24,7 @@ from simulation.box_office import (
     with_timeout,
     without_retries,
 )
+from simulation.engine.checks.subflows import excess_keys
 
 TIMED = {"deadline_ms": 1_000}
 

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from diner import app, verdict
 from raytx.orchestrator.wire.records import Decision
 from raytx.testing import Options, Simulator, Workload, given
-from raytx.testing.simulation.checks.subflows import repeated_dos, wrong_undos
-from raytx.testing.simulation.observers.situations import Situation
 from simulation import subflow_orders
+from simulation.engine.checks.subflows import repeated_dos, wrong_undos
+from simulation.engine.observers.situations import Situation
 
 
 def history_of(*, accepts: bool) -> dict:

@@ -1,4 +1,4 @@
-"""A simulated operator: retries, cancels, resolves, redrives, pauses, erases and exports."""
+"""A simulated operator: retries, cancels, resolves, and pauses."""
 
 from __future__ import annotations
 
@@ -6,12 +6,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from raytx.orchestrator.definitions.saga import Step
-from raytx.orchestrator.wire.erasure import ForgetRequest
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Ended, LoggedStep, Parked, Record, Resolved
-from raytx.testing.simulation.callers.readers import plan_readers
-from raytx.testing.simulation.callers.redrives import RedrivingOperator
+from raytx.orchestrator.wire.records import Act, LoggedStep, Parked, Record, Resolved
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 
@@ -35,12 +32,6 @@ class SimulatedOperator:
         self._paused: set[tuple[str, str]] = set()
         cluster.on_stored.append(self.stored)
         cluster.plan_faults("act", cluster.options.acts, self._act)
-        self._erases = cluster.stores.log_journal is None and cluster.options.erasures > 0
-        if self._erases:
-            cluster.plan_faults("erasure", cluster.options.erasures, self._erase)
-        plan_readers(cluster)
-        if cluster.options.redrive:
-            RedrivingOperator(cluster)
 
     def stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         """Check appended records: no resolution contradicts the decision, and none is lost."""
@@ -51,8 +42,6 @@ class SimulatedOperator:
                 self._check(record)
             elif isinstance(record, Parked) and not record.is_wait:
                 self._parked(record)
-            elif isinstance(record, Ended) and self._erases:
-                self._erase_at_once(record.transaction)
 
     def _parked(self, record: Parked) -> None:
         cluster = self._cluster
@@ -117,25 +106,6 @@ class SimulatedOperator:
         self._paused.add(what)
         self._change(kind, *what)
         self._resume_after(cluster.rng.between("paused for", 50, 3_000), *what)
-
-    def _erase(self) -> None:
-        """Ask to erase about half of the transactions. The log must refuse the open ones."""
-        cluster = self._cluster
-        rng = self._cluster.rng
-        chosen = [
-            txn for txn in cluster.stores.read_log().transactions if rng.between("gone", 0, 1)
-        ]
-        self._forget(chosen, compacts=rng.between("compact", 0, 1) > 0)
-
-    def _erase_at_once(self, transaction: str) -> None:
-        """Race an erasure against the last messages of its transaction."""
-        if self._cluster.faulty and self._cluster.rng.hits("prompt erasure", 0.8):
-            self._forget([transaction], compacts=False)
-
-    def _forget(self, transactions: list[str], *, compacts: bool) -> None:
-        cluster = self._cluster
-        request = ForgetRequest(transactions, WHO, WHY, cluster.wall_ms, compacts)
-        cluster.plan(0, lambda: cluster.client.forget(request))
 
     def _ask(self, kind: ActKind, transaction: str, step: str) -> None:
         client = self._cluster.client

@@ -79,7 +79,7 @@ def _is_excused(cluster: SimulatedCluster, log: LogContents) -> bool:
     """Whether the amounts of a correct app may be wrong: work is unfinished, lost or erased."""
     if cluster.run == OPENING_RUN or cluster.is_restored:
         return True
-    if cluster.outside.steps_done_by_hand or cluster.erasures.rows:
+    if cluster.outside.steps_done_by_hand or cluster.erased_rows:
         return True
     if _lacks_opening(cluster) or any(one.is_resolved for one in cluster.decisions.values()):
         return True

@@ -148,7 +148,7 @@ def _rows_of(
                 finished_ms=0,
             )
         stored = chain(*(reader.rows(txn) for reader in readers.values()))
-        yield from world.erasures.rows.get(txn, stored)
+        yield from world.erased_rows.get(txn, stored)
 
 
 def anomalies(

@@ -15,13 +15,11 @@ from raytx.testing.budget import OutOfTime, checkpoint, left_s
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.clusters.message_kinds import content_of, kinds_of, name_of, work_in
-from raytx.testing.simulation.clusters.probes import Probes, locks_of
 from raytx.testing.simulation.fault_options import Options, forks_of
-from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import InitialState
+from raytx.testing.simulation.workload import Workload
 
 # The delay between an event and its fault.
 _AFTER_MS = (0, 0, 0, 2, 5, 30, 300)
@@ -34,7 +32,7 @@ _BUSY_EVENTS = 24
 
 
 class AimedCluster(SimulatedCluster):
-    """A cluster that counts situations, and aims faults as far as its options ask for that.
+    """A cluster that aims faults as far as its options ask for that.
 
     Attributes:
         moments: the times at which each situation and kind of message occurred during the faults.
@@ -48,7 +46,6 @@ class AimedCluster(SimulatedCluster):
         super().__init__(initial, options, rng)
         self.moments: dict[str, list[int]] = defaultdict(list)
         self.interferences: list[Callable[[], None]] = [self._age]
-        self._probes = Probes(self)
         self._seen = Counter[str]()
         # The roles that took part in the latest events, which are the ones worth harming.
         self._busy = deque[str](maxlen=_BUSY_EVENTS)
@@ -56,6 +53,16 @@ class AimedCluster(SimulatedCluster):
         self._pending: list[Callable[[], None]] = []
         for at_ms, salt in forks_of(options.variation):
             self.after(at_ms, None, partial(self._fork, salt))
+
+    def add_operators(self, workload: Workload) -> None:
+        """Let a layer plan its own faults, once all others have been planned."""
+
+    def begin_calm(self, _workload: Workload) -> bool:
+        """Prepare for the transactions that follow the faults; return whether they are to run."""
+        return True
+
+    def finish(self, workload: Workload) -> None:
+        """Let a layer go on after the schedule has passed its checks."""
 
     def plan_faults(self, kind: str, count: int, fault: Callable[[], None]) -> None:
         """Schedule faults at random times, unless a strike sets them off earlier."""
@@ -93,13 +100,6 @@ class AimedCluster(SimulatedCluster):
             raise OutOfTime
         super().run_until(end_ms)
 
-    def reach(self, situation: Situation) -> None:
-        super().reach(situation)
-        if self.faulty:
-            self.moments[situation.value].append(self.now_ms)
-            if self._is_struck(situation.value):
-                self._strike(situation.value, self._scheduler.running)
-
     def point(self, when: str, what: str) -> None:
         super().point(when, what)
         if self.faulty and what in self.stores.names and self._scheduler.running is not None:
@@ -116,8 +116,6 @@ class AimedCluster(SimulatedCluster):
             )
             if kind.endswith("to COMMIT"):
                 self._endanger(kind, message.source)
-        if message.call.method == "erase" and message.body == b"":
-            self._check_erased(message)
         super().send(message)
 
     def _endanger(self, reply: str, service: SimulatedProcess) -> None:
@@ -125,14 +123,6 @@ class AimedCluster(SimulatedCluster):
         is_on = self.options.losses and self.options.delays
         if is_on and self.rng.hits("loss after commit", 0.5 / self._seen[f"sending {reply}"]):
             self.after(0, None, partial(self.while_faulty, partial(self._lose_power, service)))
-
-    def _check_erased(self, answer: NetworkMessage) -> None:
-        locks = locks_of(answer.source)
-        if not locks:
-            return
-        for step in self.erasures.remains_in_memory(answer.call, locks):
-            text = f"{answer.source.role} keeps the vote of {step} in memory after its erasure"
-            self.violation(Guarantee.INTACT, text)
 
     def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
         kinds = kinds_of(message) if self.faulty else ()
@@ -143,7 +133,6 @@ class AimedCluster(SimulatedCluster):
                 f"receiving {kind}", "on receiving", process, message, has_work=has_work
             ):
                 return
-        self._probes.arriving(process, message)
         super()._receive(process, message)
 
     def _transmit(self, message: NetworkMessage) -> None:
@@ -196,7 +185,7 @@ class AimedCluster(SimulatedCluster):
         may_crash = process is self._scheduler.running and process.role != "client"
         if may_crash and not self.rng.between(f"before {event}", 0, 4):
             self.note("crashes", f"{process.name} {event}")
-            self._crashed_when = when
+            self.crashed_when = when
             raise Crashed
         self._strike(event, process)
         return True

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerReader
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.transport import service_of_worker, worker_actors
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -15,6 +15,7 @@ from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.network import Network
 from raytx.testing.simulation.clusters.scheduler import Scheduler
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.client import SimulatedClient
 from raytx.testing.simulation.processes.log import SimulatedLog
 from raytx.testing.simulation.processes.narrated_service import NarratedService
@@ -46,7 +47,6 @@ class SimulatedCluster(World):
     roles: dict[str, SimulatedProcess]
     processes: dict[str, SimulatedProcess]
     all_processes: list[SimulatedProcess]
-    replaced_runs: dict[str, dict[str, SimulatedProcess]]
     # The number of scheduled caller actions that have not happened yet.
     planned = 0
     # The simulated time spent doing nothing but waiting for a scheduled caller action.
@@ -54,7 +54,7 @@ class SimulatedCluster(World):
     # Random callers reuse inputs and cancel flows, so a correct app can get these refusals.
     refusals_to_resolve: tuple[str, ...] = (*REFUSALS_OF_TARGETS, ErrorCode.KEY_CONFLICT)
     # The point at which the running process is crashing.
-    _crashed_when = ""
+    crashed_when = ""
 
     def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
         self._scheduler = Scheduler(self, self.crash)
@@ -137,6 +137,16 @@ class SimulatedCluster(World):
         """Whether a caller's request prevents a skip of the clock; never in a random schedule."""
         return False
 
+    def is_busy(self) -> bool:
+        """Whether a layer has work of its own under way, so that the cluster is not at rest."""
+        return False
+
+    def further_findings(
+        self, _log: LogContents, _readers: Mapping[str, LedgerReader]
+    ) -> Iterable[tuple[Guarantee, str]]:
+        """Return what the layers find wrong at the end of a run."""
+        return ()
+
     def served_log(self) -> LogContents | None:
         log = self.log
         return log.contents if log is not None and log.serving else None
@@ -167,53 +177,11 @@ class SimulatedCluster(World):
         if role not in self.roles and wanted:
             self.start(role)
 
-    def start_standby(self, role: str, run: str, app: App, bad_release: str) -> SimulatedProcess:
-        """Start a process of a reload's run, which gets its role in `replace_run`."""
-        process = self._add_process(role)
-        process.run = run
-        process.app = app
-        process.bad_release = bad_release
-        self.run_as(process, process.loop.run, process.boot)
-        return process
-
-    def replace_run(self, run: str, standbys: Mapping[str, SimulatedProcess]) -> None:
-        """Give roles to a reload's processes. The old ones still reach each other and the log."""
-        old = {role: self.roles.pop(role) for role in standbys if role in self.roles}
-        self.replaced_runs[self.run] = old
-        self.run = run
-        for process in old.values():
-            process.is_superseded = True
-        for role, process in standbys.items():
-            self.zombies.pop(role, None)
-            if process.alive:
-                self.roles[role] = process
-            else:
-                self.start(role)
-
-    def succeed(self, lost: SimulatedCluster, wall_ms: int) -> None:
-        """Continue the trace, the time and the process names of a cluster that was destroyed."""
-        self.run = "restored"
-        self.trace = lost.trace
-        self.now_ms = lost.now_ms
-        self.horizon = lost.horizon
-        self.migrations = lost.migrations
-        self.starts = lost.starts
-        self.reached = lost.reached
-        self.is_restored = True
-        self.jumped_ms += wall_ms - self.wall_ms
-
     def crash(self, process: SimulatedProcess, why: str = "killed") -> None:
         """Kill a process; its successor starts after a while."""
         if not process.alive:
             return
         self.note(why, process.name)
-        self.calm = None
-        when = self._crashed_when
-        self._crashed_when = ""
-        if why == "superseded":
-            self.coverage.superseded(process.role)
-        else:
-            process.dying(when)
         process.alive = False
         process.died()
         self.processes.pop(process.name, None)
@@ -265,10 +233,6 @@ class SimulatedCluster(World):
 
     def send(self, message: NetworkMessage) -> None:
         self.point("before sending", message.method)
-        # Unlike a service, a shard asks for the owner regularly.
-        is_regular = message.method == "owner" and message.source.role.startswith("shard-")
-        if self.calm is not None and not is_regular:
-            self.calm.sent(message.method, message.body)
         self._transmit(message)
 
     def point(self, when: str, what: str) -> None:
@@ -277,7 +241,7 @@ class SimulatedCluster(World):
             return
         if self._crashes_at(process.role, when, what):
             self.note("crashes", f"{process.name} {when} ({what})")
-            self._crashed_when = when
+            self.crashed_when = when
             raise Crashed
 
     def stop(self) -> None:
@@ -294,7 +258,6 @@ class SimulatedCluster(World):
             if process.actor is not None:
                 vars(process.actor).clear()
             vars(process).clear()
-        vars(self.coverage).clear()
         vars(self._scheduler).clear()
         vars(self).clear()
 
@@ -310,9 +273,7 @@ class SimulatedCluster(World):
         process.handle(message)
         self.point("after handling", message.method)
 
-    def _process_of(self, role: str, caller: SimulatedProcess) -> SimulatedProcess | None:
-        if caller.run in self.replaced_runs and "log" not in (role, caller.role):
-            return self.replaced_runs[caller.run].get(role)
+    def _process_of(self, role: str, _caller: SimulatedProcess) -> SimulatedProcess | None:
         zombie = self.zombies.get(role)
         if zombie is not None and self.rng.hits("to zombie", 0.4):
             return zombie

@@ -22,7 +22,7 @@ from raytx.orchestrator.wire.messages import (
     Wire,
 )
 from raytx.orchestrator.wire.records import Decided
-from raytx.testing.simulation.observers.calm_phase import APPEND, COMMANDS, INQUIRIES, REPLIES
+from raytx.testing.simulation.decoders import APPEND, COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.processes.process import NetworkMessage
 
 _IDLE = ("poll", "nothing")

@@ -47,12 +47,12 @@ class Network:
         if world.cuts and (message.source.role, target) in world.cuts:
             world.note("cut", f"{message.method} to {target}")
             if (target, message.source.role) not in world.cuts:
-                world.coverage.fire("one_way_cut")
+                world.observe("one_way_cut")
             self.break_call(message)
             return
         if options.lose and rng.hits("lose", options.lose):
             world.note("lost", f"{message.method} to {target}")
-            world.coverage.lost(message.method)
+            world.observe("lost", message.method)
             self.break_call(message)
             return
         delay_ms = self._delay_ms()
@@ -63,7 +63,7 @@ class Network:
             self.break_call(message)
         if options.double and rng.hits("double", options.double):
             world.note("doubled", f"{message.method} to {target}")
-            world.doubled.append(message)
+            world.observe("doubled", message)
             self.deliver_after(self._delay_ms(), message)
 
     def deliver_after(self, delay_ms: int, message: NetworkMessage, *, late: bool = False) -> None:
@@ -94,7 +94,7 @@ class Network:
             # The dictionary serves as an ordered set.
             process.received[message.call] = None
         if self.may_overtake:
-            self._world.coverage.arrived(message.source.name, process.name, order, late=late)
+            self._world.observe("arrived", message.source.name, process.name, order, late)
         if process.frozen:
             process.held.append(lambda: self._receive(process, message))
         else:

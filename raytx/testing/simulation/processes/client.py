@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
-
-import msgspec
 
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot
@@ -18,9 +15,8 @@ from raytx.client.handle import Handle
 from raytx.client.query_sender import SnapshotQuery
 from raytx.client.sent_keys import SentKeys
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
-from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import (
     ActKind,
     ActRequest,
@@ -32,21 +28,12 @@ from raytx.orchestrator.wire.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.wire.records import Act, encode
-from raytx.testing.simulation.observers.calm_phase import OUTCOMES, REQUESTS
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import Ports, SimulatedProcess
 from raytx.testing.simulation.workload import NO_ARGUMENTS, Answer, Signal, Submit, TimedSnapshot
 
 RETRY_S = 0.7
 SNAPSHOT_TIMEOUT_S = 120.0
-# These refusals depend on the moment at which a submit arrives, so another copy may succeed.
-_PASSING = (
-    ErrorCode.OVERLOADED,
-    ErrorCode.DRAINING,
-    ErrorCode.UNAVAILABLE,
-    ErrorCode.DISK_FULL,
-    ErrorCode.UNKNOWN_SAGA,
-)
 # A migration fails or does not fit the state, or the disk has no room for it.
 _MIGRATION_ERRORS = (ErrorCode.CONFIG, ErrorCode.DATA_DIR)
 
@@ -54,14 +41,11 @@ _MIGRATION_ERRORS = (ErrorCode.CONFIG, ErrorCode.DATA_DIR)
 class SimulatedClient(SimulatedProcess):
     """One process with several callers."""
 
-    # Callers that have no answer yet, and those among them that follow a submit's progress.
+    # The callers that have no answer yet, and the operators among them.
     waiting = 0
-    following = 0
     acting = 0
 
     def boot(self) -> None:
-        # By request number, how many more copies of a submit were sent than were answered.
-        self._unanswered = Counter[int]()
         self.connection = Connection(
             self.cluster.shards,
             lambda shard: Ports(self)(shard_actor(shard), "exchange"),
@@ -71,24 +55,11 @@ class SimulatedClient(SimulatedProcess):
             name=self.name,
             waiting_max=self._waiting_max,
         )
-        sent_keys = self.connection.sent_keys = SentKeys(self.loop.time, self.wall_ms)
-        self.cluster.sent_keys.append(sent_keys)
-        for key, at_ms in self.cluster.first_sends_ms.items():
-            age_s = (self.wall_ms() - at_ms) / 1_000
-            first = self.loop.time() - age_s, at_ms, 0
-            sent_keys._remember(key, first)  # noqa: SLF001 - the callers outlive their cluster
+        self.connection.sent_keys = SentKeys(self.loop.time, self.wall_ms)
 
     @property
     def _waiting_max(self) -> int:
         return self.cluster.shards * self.cluster.options.open_max
-
-    async def call(self, role: str, method: str, payload: Any) -> bytes:
-        if method != "exchange":
-            return await super().call(role, method, payload)
-        self._unanswered.update(submit.number for submit in REQUESTS.decode(payload).submits)
-        answer = await super().call(role, method, payload)
-        self._unanswered.subtract(outcome.number for outcome in OUTCOMES.decode(answer).outcomes)
-        return answer
 
     def follow(self) -> None:
         """Reconnect to the deployment's new run, as a client does after a reload."""
@@ -97,10 +68,6 @@ class SimulatedClient(SimulatedProcess):
 
     def drain(self, lease_ms: int) -> None:
         self.loop.run(self.loop.create_task, self._call_shards("drain", lease_ms))
-
-    def dying(self, _when: str) -> None:
-        if self.waiting:
-            self.cluster.coverage.fire("caller_crash")
 
     def submit(
         self, saga: str, key: str, payload: bytes, deadline_ms: int, start_ms: int = 0
@@ -144,17 +111,6 @@ class SimulatedClient(SimulatedProcess):
     def pause(self, act: Act) -> None:
         """Pause or resume as an operator: first in the log, then in every shard."""
         self.loop.run(self.loop.create_task, self._pause(act))
-
-    def forget(self, request: ForgetRequest) -> None:
-        self._start(self._forget(request))
-
-    async def _forget(self, request: ForgetRequest) -> None:
-        call = partial(self.call, "log", "forget", encode(request))
-        reply = msgspec.msgpack.decode(await call_until_answered(call, RETRY_S), type=ForgetReply)
-        statuses = zip(request.transactions, reply.statuses, strict=False)
-        stored = {txn for txn, status in statuses if status is ForgetStatus.STORED}
-        self.cluster.note("erased", " ".join(sorted(stored)))
-        self.cluster.erasures.promised |= stored
 
     async def _pause(self, act: Act) -> None:
         await call_until_answered(partial(self.call, "log", "pause", encode(act)), RETRY_S)
@@ -229,25 +185,8 @@ class SimulatedClient(SimulatedProcess):
         taken = TakenSnapshot(found.position, answers)
         cluster.snapshots.append(TimedSnapshot(began, len(cluster.trace), taken))
 
-    async def _follow(self, handle: Handle) -> None:
-        """Call the handle's `accepted`, `waiting` and `applied`, and check their answers."""
-        cluster = self.cluster
-        with suppress(RaytxError):
-            transaction = await handle.accepted()
-            begun = cluster.stores.read_log().transactions.get(transaction)
-            if begun is None and transaction not in cluster.decisions:
-                cluster.violation(
-                    Guarantee.KEPT, f"{transaction} is reported as accepted, but is not durable"
-                )
-            await handle.waiting()
-            await handle.applied()
-            cluster.check_applied(transaction)
-        self.following -= 1
-
     def _begin(self, make: Callable[[int], Request]) -> None:
         self.waiting += 1
-        if self.cluster.calm is not None:
-            self.cluster.calm.asked()
         self.loop.run(self._ask, make)
 
     def _ask(self, make: Callable[[int], Request]) -> None:
@@ -257,64 +196,29 @@ class SimulatedClient(SimulatedProcess):
             cluster.submits.append(
                 Submit(request.key, request.saga, request.input, len(cluster.trace))
             )
-        wait_ms = cluster.options.wait_ms
-        known = self._logged(request)
-        handle = self.connection.request("", make, lambda handle: handle, wait_ms=wait_ms)
-        if (
-            isinstance(request, SubmitRequest)
-            and cluster.calm is None
-            and cluster.rng.hits("follow", cluster.options.lookup / 2)
-        ):
-            self.following += 1
-            self._start(self._follow(handle))
+        handle = self._request(make)
         # Run the callback on the loop, because a handle swallows the errors of its callbacks.
-        handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done, known))
+        handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done))
 
-    def _logged(self, request: Request) -> str:
-        """Return the transaction that the log has for the key of a cancel or lookup, or ""."""
-        log = self.cluster.served_log()
-        if log is None or not isinstance(request, CancelRequest | LookupRequest):
-            return ""
-        stored = log.by_key(request.key)
-        return stored.begun.transaction if stored else ""
+    def _request(self, make: Callable[[int], Request]) -> Handle:
+        wait_ms = self.cluster.options.wait_ms
+        return self.connection.request("", make, lambda handle: handle, wait_ms=wait_ms)
 
-    def _check_unknown(self, known: str) -> None:
-        if known and known in self.cluster.stores.read_log().transactions:
-            self.cluster.violation(
-                Guarantee.KEPT, f"{known} is in the log, but its key is reported as unknown"
-            )
-
-    def _check_definite(self, message: OutcomeMessage) -> None:
-        is_passing = message.status is OutcomeStatus.REJECTED and message.code in _PASSING
-        if is_passing and self._unanswered[message.number] > 0:
-            text = f"a caller gets a definite {message.code}, but a copy of its submit may succeed"
-            self.cluster.violation(Guarantee.KEPT, text)
-
-    def _settled(self, make: Callable[[int], Request], handle: Handle, known: str) -> None:
+    def _settled(self, make: Callable[[int], Request], handle: Handle) -> None:
         """Record the caller's answer, or retry after an indefinite error."""
         request = make(handle.number)
         try:
-            message = _as_message(handle)
+            self._note_answer(request, as_message(handle))
         except IndefiniteError as error:
-            if error.code == ErrorCode.UNKNOWN:
-                self._check_unknown(known)
-                # Do not retry. The transaction was purged between two polls, so a retry with the
-                # same key would begin a new transaction.
-                self.waiting -= 1
-                if isinstance(request, ActRequest):
-                    self.acting -= 1
-            else:
+            # An unknown transaction was purged between two polls, so a retry cannot learn more.
+            if error.code != ErrorCode.UNKNOWN:
                 self.loop.call_later(RETRY_S, self._ask, make)
-            return
-        self._check_definite(message)
-        if message.code == ErrorCode.UNKNOWN:
-            self._check_unknown(known)
+                return
         self.waiting -= 1
         if isinstance(request, ActRequest):
             self.acting -= 1
-        if self.cluster.calm is not None:
-            self.cluster.calm.answered()
-        self._note_attempt(request, message)
+
+    def _note_answer(self, request: Request, message: OutcomeMessage) -> None:
         if isinstance(request, SubmitRequest):
             ended = len(self.cluster.trace)
             self.cluster.record_answer(
@@ -323,17 +227,8 @@ class SimulatedClient(SimulatedProcess):
         elif isinstance(request, CancelRequest | LookupRequest):
             self.cluster.record_answer(Answer(request.key, input=b"", outcome=message, cancel=True))
 
-    def _note_attempt(self, request: Request, message: OutcomeMessage) -> None:
-        """Keep the answers that decide whether a key may get a new attempt."""
-        kind = request.kind if isinstance(request, ActRequest) else None
-        is_cancel = kind is ActKind.CANCEL or isinstance(request, CancelRequest)
-        if is_cancel and message.status is OutcomeStatus.ABORTED:
-            self.cluster.withdrawn.add(message.transaction)
-        elif kind is ActKind.REDRIVE:
-            self.cluster.note("redrive", f"{message.transaction or message.code} {message.message}")
 
-
-def _as_message(handle: Handle) -> OutcomeMessage:
+def as_message(handle: Handle) -> OutcomeMessage:
     try:
         outcome = handle.outcome()
     except DefiniteError as error:

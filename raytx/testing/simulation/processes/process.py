@@ -24,7 +24,8 @@ from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.wire.runs import of_start
-from raytx.testing.simulation.observers.calm_phase import COMMANDS, REQUESTS
+from raytx.testing.simulation.decoders import COMMANDS, REQUESTS
+from raytx.testing.simulation.layers import Layered
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.event_loop import SimulatedLoop
 from raytx.testing.simulation.workload import released, with_few_attempts
@@ -69,7 +70,7 @@ class NetworkMessage(msgspec.Struct):
         return self.target if isinstance(self.target, str) else self.target.role
 
 
-class SimulatedProcess(Process):
+class SimulatedProcess(Layered, Process):
     """A simulated process, which can crash or be paused. Each subclass observes its own actor.
 
     `role` is "log", "shard-0", a service's name or "client". `number` counts the processes that

@@ -112,7 +112,7 @@ class DiskStores(SqlStores):
         if operation in {"sync", "write"} and self._has_disk_error(points_per_commit=4):
             self.disks[name].fail(operation, errno.EIO)
             if operation == "sync":
-                self._world.coverage.fire("failed_sync")
+                self._world.observe("failed_sync")
 
 
 def _copy(disk: SimulatedDisk) -> SimulatedDisk:

@@ -169,7 +169,7 @@ class PostgresStores(SqlStores):
         """Possibly crash the process or fail its write transaction, before or after a commit."""
         self._world.point(point.value, name)
         if self._has_disk_error(points_per_commit=2):
-            self._world.coverage.fire("failed_sync")
+            self._world.observe("failed_sync")
             raise StoreError("a failed commit")
 
     def _read(self, name: str) -> StoreSnapshot:

@@ -36,7 +36,6 @@ from raytx.orchestrator.wire.records import Decided
 from raytx.testing.clock import first_ms
 from raytx.testing.outside import ProviderBooks
 from raytx.testing.simulation.fault_options import Options
-from raytx.testing.simulation.observers.failure_coverage import FailureCoverage
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.database_model import DatabaseModel
@@ -49,12 +48,13 @@ class StoreHost(Protocol):
     app: App
     options: Options
     rng: SeededRandom
-    coverage: FailureCoverage
     run: str
     faulty: bool
     power_fails: bool
 
     def point(self, when: str, what: str) -> None: ...
+
+    def observe(self, event: str, *details: Any) -> None: ...
 
     def violation(self, guarantee: Guarantee, text: str) -> NoReturn: ...
 
@@ -266,9 +266,9 @@ class JournalStores(Stores):
         journal = self.journals[role]
         if self._loses_power():
             kept = world.rng.between("kept", 0, len(journal.entries) - journal.synced)
-            world.coverage.power_failed(journal, journal.lose_unsynced(kept))
+            world.observe("power_failed", journal, journal.lose_unsynced(kept))
         elif world.power_fails:
-            world.coverage.power_failed(journal, journal.lose_unsynced(0))
+            world.observe("power_failed", journal, journal.lose_unsynced(0))
 
     def crash_server(self) -> None:
         for journal in self.journals.values():
@@ -299,7 +299,7 @@ class JournalStores(Stores):
                 journal.synced = len(journal.entries)
             else:
                 del journal.entries[-1]
-            world.coverage.fire("failed_sync")
+            world.observe("failed_sync")
             raise StoreError(errno.EIO, "input/output error")
 
 

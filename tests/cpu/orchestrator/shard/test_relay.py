@@ -12,11 +12,11 @@ from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import Begun, Decision, FlowRecords, Signalled, Staged, Woken
 from raytx.testing import given
-from raytx.testing.simulation.checks.starts import repeated_effects
-from raytx.testing.simulation.checks.waits import wrong_events
 from simulation import club
 from simulation.club import MONTH, Answer, Entry, Membership, answer, booking, ledger, seats
 from simulation.club_cluster import driven, in_ms
+from simulation.engine.checks.starts import repeated_effects
+from simulation.engine.checks.waits import wrong_events
 from simulation.starting_apps import ADA, app_of
 
 NEW_YEAR = datetime(2030, 1, 1, tzinfo=UTC)

@@ -13,7 +13,7 @@ import pytest
 
 from chaos import catalogue as command
 from chaos.catalogue import Occurrences
-from raytx.testing.simulation.failure_catalogue import FAILURES, REASONS_MAX, ROWS, Made, Marks
+from simulation.engine.failure_catalogue import FAILURES, REASONS_MAX, ROWS, Made, Marks
 
 TESTS = Path(__file__).resolve().parents[3]
 

@@ -12,7 +12,7 @@ from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Record, StoredTransaction
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.observers.situations import Situation
+from simulation.engine.observers.situations import Situation
 
 # Each attempt may abort again or start further work, so a schedule needs a limit.
 REDRIVEN_MAX: Final = 4

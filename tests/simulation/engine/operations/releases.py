@@ -7,30 +7,18 @@ from collections.abc import Mapping
 from copy import copy
 from dataclasses import replace
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 from zlib import crc32
 
 from raytx.actors.runtime.migrations.state_migrations import StateMigration
 from raytx.orchestrator.application.app import App
 from raytx.testing.simulation.processes.event_loop import SimulatedLoop
-from raytx.testing.simulation.workload import released
 
 # The values of `Options.bad_migration`.
 ON_SOME_ENTRIES = "entries"
 IN_THE_SERVICE = "service"
 # `ON_SOME_ENTRIES` fails on one entry in this many, so that a trial may pass and the next one fail.
 _ENTRIES_PER_FAILURE = 4
-
-
-class SimulatedRelease(NamedTuple):
-    """An app, and the defect of its flows; see `Options.bad_release`."""
-
-    app: App
-    defect: str = ""
-
-    @property
-    def code(self) -> App:
-        return released(self.app, self.defect)
 
 
 class PlannedMigrationError(Exception):
@@ -75,7 +63,7 @@ def _edited(migration: StateMigration, flaw: str) -> StateMigration:
 
 def _runs_inside_service() -> bool:
     """Tell a service's migration from the deploy's trial, which has no simulated loop."""
-    return isinstance(events._get_running_loop(), SimulatedLoop)  # noqa: SLF001 - it does not raise
+    return isinstance(events._get_running_loop(), SimulatedLoop)
 
 
 def _fails(flaw: str, entry: str) -> bool:

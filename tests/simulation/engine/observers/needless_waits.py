@@ -28,7 +28,7 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     Status,
 )
-from raytx.testing.simulation.observers.footprints import Footprint
+from simulation.engine.observers.footprints import Footprint
 
 Committed = Callable[[str], bytes | None]
 # For each quantity, the amount that each flow holds.

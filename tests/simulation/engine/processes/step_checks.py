@@ -27,11 +27,11 @@ from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import ALL_ROWS, key_range
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
-from raytx.testing.simulation.observers.footprints import Footprint
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.needless_waits import WaitCheck
-from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.world import World
+from simulation.engine.observers.footprints import Footprint
+from simulation.engine.observers.needless_waits import WaitCheck
+from simulation.engine.observers.situations import Situation
 
 Handle = Callable[[Work, ServiceBatch, Runs], Reply | None]
 Items = Iterator[tuple[str, Any]]
@@ -54,7 +54,7 @@ class StepChecks:
         self._watched: _WatchedState | None = None
         # Whether the latest handler began without a time limit.
         self._is_trusted = False
-        self._service = runner._service  # noqa: SLF001 - its name
+        self._service = runner._service
         # The reads of each step, as of its last run in this process. The value is None if a
         # simulated refusal replaced the handler.
         self._ran: dict[Key, _WatchedState | None] = {}
@@ -130,7 +130,7 @@ class StepChecks:
             self._world.seen_holds[txn, holds.executions[txn], service] = amounts
 
     def _check_waits(self, locks: LockTable, batch: ServiceBatch) -> None:
-        for outcome in self._runner._outcomes:  # noqa: SLF001 - the replies of this batch
+        for outcome in self._runner._outcomes:
             if outcome.reply is not None:
                 self._waits.replied(outcome.work, outcome.reply)
         for txn, why in self._waits.needless(batch.state.value, locks.holds.changers):
@@ -234,7 +234,7 @@ class _WatchedState(State):
             self._state.take(key, amount, floor=floor)
         except TooLittle as short:
             self._footprint.refusals.add(key)
-            with_lock(short, partial(self._reveal, key, short._lock))  # noqa: SLF001 - to observe it
+            with_lock(short, partial(self._reveal, key, short._lock))
             raise
 
     def _reveal(self, key: str, lock: Callable[[], None] | None) -> None:

@@ -67,7 +67,7 @@ def _wrong_reports(
             yield f"the batch {txn} has started its `then` {reports[txn]} times"
 
 
-def _possible(attempts: list[str], codes: Mapping[str, str], is_child: bool) -> set[str]:  # noqa: FBT001
+def _possible(attempts: list[str], codes: Mapping[str, str], is_child: bool) -> set[str]:
     """The batch may have seen any attempt of a key, and may have found another's key in use."""
     decided = {codes[attempt] for attempt in attempts if attempt in codes}
     return decided if is_child or not attempts else {*decided, ErrorCode.KEY_USED}

@@ -1,7 +1,5 @@
 """The production `Handover` on simulated actors, with checks of what it promises."""
 
-# ruff: noqa: SLF001 - observers read the actors' state, and change none of it
-
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
@@ -15,17 +13,14 @@ from raytx.orchestrator.storage.place import Definitions
 from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.runs import of_reload
+from raytx.testing.simulation.callers.deploys import SimulatedRelease, follow
 from raytx.testing.simulation.clusters.cluster import RESTART_MS, SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.operations.releases import (
-    ON_SOME_ENTRIES,
-    PlannedMigrationError,
-    SimulatedRelease,
-)
-from raytx.testing.simulation.operations.supervisor import SimulatedCheck, SimulatedSupervisor
 from raytx.testing.simulation.processes.process import SimulatedProcess
-from raytx.testing.simulation.stores.place import SimulatedPlace
+from simulation.engine.observers.situations import Situation
+from simulation.engine.operations.releases import ON_SOME_ENTRIES, PlannedMigrationError
+from simulation.engine.operations.supervisor import SimulatedCheck, SimulatedSupervisor
+from simulation.engine.place import SimulatedPlace
 
 # The probability that the supervisor stalls between its last check and the switch.
 LATE_SWITCH = 0.05
@@ -201,10 +196,6 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             # A process that was stopped gets its calls late, and in any order.
             if gate.is_closed and not process.frozen and not process.continued_ms:
                 cluster.violation(Guarantee.EFFICIENT, f"{process} holds requests after a handover")
-
-
-def follow(cluster: SimulatedCluster) -> None:
-    cluster.client.follow()
 
 
 def _is_broken_by(defect: str, stored: StoredTransaction) -> bool:

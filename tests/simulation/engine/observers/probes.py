@@ -3,8 +3,6 @@
 The probes change no process and make no random choice, and production code knows nothing of them.
 """
 
-# ruff: noqa: SLF001 - observers read the actors' state
-
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
@@ -45,10 +43,10 @@ from raytx.orchestrator.wire.records import (
     resume_step,
 )
 from raytx.testing.simulation.clusters.message_kinds import content_of, name_of
-from raytx.testing.simulation.observers.calm_phase import APPENDED
-from raytx.testing.simulation.observers.situations import Situation
+from raytx.testing.simulation.decoders import APPENDED
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.world import World
+from simulation.engine.observers.situations import Situation
 
 # Situations, each with a value that is true if the situation is present.
 _Tests = Iterator[tuple[Situation, object]]

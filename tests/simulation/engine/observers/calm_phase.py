@@ -11,25 +11,12 @@ from collections.abc import Callable, Hashable, Iterable
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
-import msgspec
-
 from raytx.orchestrator.core.commit.finishing import SYNC_EVERY_MS
 from raytx.orchestrator.core.policy.yielding import VICTIM_PAUSE_MS
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
-from raytx.orchestrator.wire.messages import (
-    ClientBatch,
-    Command,
-    CommandBatch,
-    Inquiry,
-    Kind,
-    OutcomeBatch,
-    OutcomeStatus,
-    Reply,
-    ReplyBatch,
-    Status,
-)
+from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Ended, Parked, Record, Staged
+from raytx.testing.simulation.decoders import APPEND, COMMANDS, OUTCOMES, REPLIES, REQUESTS
 
 # The longest silence allowed. It exceeds any batching delay.
 SILENCE_MS_MAX = 100
@@ -38,13 +25,6 @@ POLLS_PER_MESSAGE_MAX = 2
 # A cycle of lock waits counts as a deadlock after this time, which is long enough to retry a wound
 # several times after a process restarts.
 DEADLOCK_MS_MAX = 4_000
-COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
-REQUESTS = msgspec.msgpack.Decoder(ClientBatch)
-REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
-OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
-APPEND = msgspec.msgpack.Decoder(AppendRequest)
-APPENDED = msgspec.msgpack.Decoder(AppendReply)
-INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
 
 Step = tuple[str, str]

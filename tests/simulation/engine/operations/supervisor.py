@@ -23,12 +23,12 @@ from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.place import Definitions
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.disk.device import Crashed
+from raytx.testing.simulation.callers.deploys import SimulatedRelease
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.operations.releases import SimulatedRelease
 from raytx.testing.simulation.processes.process import SimulatedProcess
-from raytx.testing.simulation.stores.place import SimulatedPlace
+from simulation.engine.observers.situations import Situation
+from simulation.engine.place import SimulatedPlace
 
 # The faults cannot end during a reload, so a supervisor that takes longer than this is killed.
 FAULTY_MS_MAX = 2 * LEASE_MS

@@ -11,9 +11,9 @@ from raytx.admin.data.refunded_orders import refunded_orders
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.operations.payments import ProviderRequest
-from raytx.testing.simulation.stores.place import SimulatedPlace
+from simulation.engine.observers.situations import Situation
+from simulation.engine.operations.payments import ProviderRequest
+from simulation.engine.place import SimulatedPlace
 
 
 class ImmediateCharges:

@@ -22,8 +22,8 @@ from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record
 from raytx.testing.simulation.checks.isolation import TakenExport, differences_of_export
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.stores.place import SimulatedPlace
+from simulation.engine.observers.situations import Situation
+from simulation.engine.place import SimulatedPlace
 
 # The delays between a decision and a read. The short ones come before the services apply it.
 _READ_AFTER_MS = (0, 0, 2, 30, 300, 3_000)
@@ -230,7 +230,7 @@ class _Pause(threading.Event):
 
     is_over = False
 
-    def wait(self, timeout: float | None = None) -> bool:  # noqa: ARG002
+    def wait(self, timeout: float | None = None) -> bool:
         if not self.is_over:
             raise _IdleError
         self.is_over = False

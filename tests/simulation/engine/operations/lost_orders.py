@@ -8,13 +8,13 @@ from raytx.orchestrator.core.policy.provider_keys import trusted_ms
 from raytx.orchestrator.wire.messages import Kind, Parent
 from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.operations.orders import (
+from simulation.engine.operations.orders import (
     NEXT_ATTEMPT,
     begun_of,
     first_ancestor,
     parent_or_self,
 )
-from raytx.testing.simulation.operations.payments import KEYS_KEPT_MS, ProviderRequest
+from simulation.engine.operations.payments import KEYS_KEPT_MS, ProviderRequest
 
 
 def remembered(
@@ -27,7 +27,7 @@ def remembered(
     """
     sent_ms: dict[str, int] = {}
     for memory in reversed(lost.sent_keys):
-        firsts = memory._recent  # noqa: SLF001 - the callers outlive their cluster
+        firsts = memory._recent
         sent_ms |= {key: at_ms for key, (_, at_ms, _) in firsts.items()}
     begun = [stored.begun for stored in lost.ended.values()]
     orders = [one for one in begun if one.saga and not (one.origin or one.called_by)]

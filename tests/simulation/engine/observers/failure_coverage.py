@@ -7,6 +7,7 @@ schedule.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 from raytx.orchestrator.core.state.states import Phase
@@ -33,8 +34,8 @@ from raytx.orchestrator.wire.records import (
     Record,
     TransactionState,
 )
-from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.workload import Answer
+from simulation.engine.failure_catalogue import Marks
 
 # This many consecutive crashes during recovery count as a nested crash.
 NESTED = 3
@@ -54,8 +55,10 @@ class FailureCoverage:
         decisions: Mapping[str, Decided],
         answers: list[Answer],
         log: Callable[[], LogContents | None],
+        counts: Counter[str],
     ) -> None:
         self.marks = Marks()
+        self.marks.counts = counts
         self.fire = self.marks.fire
         self._decisions = decisions
         self._answers = answers
@@ -73,6 +76,12 @@ class FailureCoverage:
         # The index of an unsynced decision in the log's journal, and the journal's owner when the
         # decision was written.
         self._unsynced_decision: tuple[int, int] | None = None
+
+    def failed_sync(self) -> None:
+        self.fire("failed_sync")
+
+    def one_way_cut(self) -> None:
+        self.fire("one_way_cut")
 
     def superseded(self, role: str) -> None:
         self.fire("zombie_shard" if role.startswith("shard-") else "superseded_store")
@@ -148,7 +157,7 @@ class FailureCoverage:
     def lost(self, method: str) -> None:
         self.fire("reply_lost" if method in _REPLIES else "request_lost")
 
-    def arrived(self, source: str, target: str, order: int, *, late: bool) -> None:
+    def arrived(self, source: str, target: str, order: int, late: bool) -> None:
         if late:
             self.fire("very_late_message")
         pair = (source, target)

@@ -6,9 +6,9 @@ search then aims faults at it, and the tests fail unless generated schedules rea
 
 from __future__ import annotations
 
-from collections import Counter
-from dataclasses import dataclass, field
 from enum import StrEnum
+
+from raytx.testing.simulation.observers.reached import Reached
 
 
 class Situation(StrEnum):
@@ -131,35 +131,12 @@ class Situation(StrEnum):
     UNPAID_FOUND = "such an order that commits unpaid, and that `raytx reconcile` finds"
 
 
-@dataclass(slots=True)
-class Reached:
-    """How often schedules reached each situation, and how much of their work met faults.
-
-    Attributes:
-        situations: the number of occurrences of each situation.
-        work: the number of "commits" and "resumes" at services.
-        under_faults: how many of those happened while faults were active.
-    """
-
-    situations: Counter[Situation] = field(default_factory=Counter)
-    work: Counter[str] = field(default_factory=Counter)
-    under_faults: Counter[str] = field(default_factory=Counter)
-
-    def add(self, other: Reached) -> None:
-        self.situations.update(other.situations)
-        self.work.update(other.work)
-        self.under_faults.update(other.under_faults)
-
-    def shares(self) -> dict[str, float]:
-        """Return the share of the commits and of the resumes that happened under faults."""
-        return {name: self.under_faults[name] / count for name, count in sorted(self.work.items())}
-
-    def __str__(self) -> str:
-        lines = [
-            f"{self.situations[situation] or 'NEVER':>8}  {situation}" for situation in Situation
-        ]
-        lines += [
-            f"{share:.0%} of {self.work[name]:,} {name} happened while faults were active"
-            for name, share in self.shares().items()
-        ]
-        return "\n".join(lines)
+def described(reached: Reached) -> str:
+    lines = [
+        f"{reached.situations[situation] or 'NEVER':>8}  {situation}" for situation in Situation
+    ]
+    lines += [
+        f"{share:.0%} of {reached.work[name]:,} {name} happened while faults were active"
+        for name, share in reached.shares().items()
+    ]
+    return "\n".join(lines)

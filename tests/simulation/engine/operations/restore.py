@@ -35,21 +35,21 @@ from raytx.orchestrator.wire.records import (
     Woken,
 )
 from raytx.testing.simulation.callers.operator import WHO, WHY
-from raytx.testing.simulation.callers.redrives import RedrivingOperator
 from raytx.testing.simulation.clusters.aimed_cluster import AimedCluster
 from raytx.testing.simulation.clusters.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.observers.situations import Situation
-from raytx.testing.simulation.operations import lost_orders
-from raytx.testing.simulation.operations.immediate_charges import ImmediateCharges
-from raytx.testing.simulation.operations.orders import first_ancestor, key_of, lineage_of, order_of
-from raytx.testing.simulation.operations.payments import Payments, ProviderRequest, request_of
-from raytx.testing.simulation.operations.releases import with_flaw
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.stores.database_model import Moment
-from raytx.testing.simulation.stores.place import SimulatedPlace
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Signal, Workload
+from simulation.engine.observers.situations import Situation
+from simulation.engine.operations import lost_orders
+from simulation.engine.operations.immediate_charges import ImmediateCharges
+from simulation.engine.operations.orders import first_ancestor, key_of, lineage_of, order_of
+from simulation.engine.operations.payments import Payments, ProviderRequest, request_of
+from simulation.engine.operations.redrives import RedrivingOperator
+from simulation.engine.operations.releases import with_flaw
+from simulation.engine.place import SimulatedPlace
 
 LOOK_EVERY_MS = 400
 CLOSE_EVERY_MS = 3_000
@@ -171,6 +171,7 @@ class BackupAndRestore:
             backup.state, replace(options, migrations=0, deployments=0, variation=""), lost.rng
         )
         vars(cluster).update(backup.history)
+        cluster.erased_rows = cluster.erasures.rows
         cluster.stores.inherit_log(backup.records)
         cluster.succeed(lost, wall_ms)
         if wall_ms - backup.wall_ms > TICKS_LATE_MS_MAX:

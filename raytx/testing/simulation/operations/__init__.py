@@ -1,1 +1,0 @@
-"""What operators do to a whole deployment: reloads, migrations, backups and restores."""

@@ -1,0 +1,21 @@
+"""Adapts the checks of a service's messages to a service on a real database."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.wire.messages import FENCE_OFF, RECEIPT, Command, Reply
+from raytx.testing.simulation.databases.simulated_service import RealDatabaseProcess
+from raytx.testing.simulation.layers import layer
+from raytx.testing.simulation.processes.shard import SimulatedShard
+
+
+@layer
+class CheckedRealDatabase(RealDatabaseProcess):
+    def _check_begun(self, prepare: Command) -> None:
+        if prepare.operation not in (RECEIPT, FENCE_OFF):
+            super()._check_begun(prepare)
+
+    def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
+        """Every message names its execution, so this service may answer a replaced shard."""
+
+    def _check_durability(self, reply: Reply) -> None:
+        """These steps have no ledger. The app's audits and invariants judge their rows."""
