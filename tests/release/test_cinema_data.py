@@ -106,10 +106,8 @@ def test_stored_data_reads_the_same_and_can_be_settled(
 
 
 def test_stored_work_finishes_once(
-    name: str, app: str, data: Path, till: str, monkeypatch: pytest.MonkeyPatch
+    name: str, app: str, data: Path, till: str
 ) -> None:
-    # Otherwise the served pledge would be parked again, because the sample is over a day old.
-    monkeypatch.setattr(lost_work, "KEYS_KEPT_MS", KEPT_MS)
     with connect(data, app=app, in_process=True) as client:
         until(lambda: sql(till, PREPARED), 0)
         assert client.lookup(key="eve").outcome(WAIT_S).code == "E_TIMEOUT"

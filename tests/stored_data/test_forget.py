@@ -384,6 +384,8 @@ KEPT = {
     *("any_of", "schedule", "target", "relies_on", "lane", "undone", "unsettled", "stale_at"),
     # These are derived from keys, and from the names of sagas and fields.
     *("identity", "receipt_name", "doubted_sagas", "served", "marks"),
+    # These are digests of a key and its fingerprint.
+    *("caller_identity", "parent_identity"),
     # A redrive's fixed words, and the id of its new attempt.
     *("include", "redriven_as"),
     # A fixed word, a step's name, and a step's name with a four-byte digest of its request.

@@ -26,7 +26,7 @@ def test_a_wrong_argument_is_named(client, data) -> None:
             TypeError,
             lambda: operator.resolve(uuid.uuid4(), "a", who="b", reason="c"),
         ),
-        ("saga", TypeError, lambda: operator.pause(flow=["walk_in"], who="ann", reason="test")),
+        ("flow", TypeError, lambda: operator.pause(flow=["walk_in"], who="ann", reason="test")),
         ("schedule", TypeError, lambda: operator.catch_up(None, who="ann")),
         ("limit", TypeError, lambda: operator.acts(limit="20")),
         ("timeout_s", TypeError, lambda: Operator(client, timedelta(seconds=5))),

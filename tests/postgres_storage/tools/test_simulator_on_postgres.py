@@ -83,19 +83,20 @@ def test_schedules_and_trials_start_from_the_same_state_and_find_a_broken_engine
 
 def test_a_lost_server_is_not_reported_as_a_violation(postgres_url, admin) -> None:
     allow(admin)
+    look_up = PostgresLogTables.look_up
 
-    def cut(tables, keys):
+    def cut(tables, *arguments):
         admin.execute(
             "SELECT pg_terminate_backend(%s, 30000)", [tables.value("SELECT pg_backend_pid()")]
         )
-        return {}
+        return look_up(tables, *arguments)
 
-    with patch.object(PostgresLogTables, "bound_to", cut):
+    with patch.object(PostgresLogTables, "look_up", cut):
         assert "E_UNREACHABLE" in run_on(postgres_url).stderr
 
 
 def test_sigterm_leaves_no_scratch_schema_behind(postgres_url) -> None:
     with patch.object(
-        PostgresLogTables, "bound_to", lambda *_: signal.raise_signal(signal.SIGTERM)
+        PostgresLogTables, "look_up", lambda *_: signal.raise_signal(signal.SIGTERM)
     ):
         assert run_on(postgres_url).exit_code == 130

@@ -130,4 +130,4 @@ def test_a_service_names_the_operations_that_call_other_systems():
         async def perform_send(self, call: Call, request: Job) -> Done:
             return Done()
 
-    assert WithAsyncHandler().external_operations() == {"z", "send"}
+    assert WithAsyncHandler().external_operations() == {"z", "send", "perform:send"}
