@@ -175,6 +175,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
         "summaries": [([],), (ids,)],
         "with_open_parent": [([],), (ids,)],
         "bound_to": [(keys,)],
+        "begun": [([],), (ids,)],
         **{name: [*zip(ids)] for name in ("all_acts", "attempts", "newest")},
         "lookup": [(rng.choice(ids), query) for query in [None, *queries]],
         "named": [*zip(texts)],
