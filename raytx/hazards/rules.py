@@ -163,7 +163,7 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     Hazard.UNSTABLE_KEY: HazardEntry(
         HazardScope.SERVICE,
         "A call's idempotency key is missing, changes between tries, or is shared by two orders.",
-        "Send `call.idempotency_key`.",
+        "Send `call.idempotency_key`. A `PUT` or `DELETE` that never varies needs none.",
     ),
     Hazard.SWALLOWED_ERROR: HazardEntry(
         HazardScope.SERVICE,

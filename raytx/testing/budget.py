@@ -22,11 +22,13 @@ class Budget:
         until_s: the deadline on the monotonic clock, which all processes of a machine share.
         report: gets a line of progress, or "" if there is no news. It raises after a Ctrl-C.
         omit: gets the name of a flow or service, and the work for which there was no time.
+        announce: gets each finding as soon as it is known, possibly more than once.
     """
 
     until_s: float = inf
     report: Callable[[str], None] = lambda _line: None
     omit: Callable[[str, str], None] = lambda _name, _work: None
+    announce: Callable[[str], None] = lambda _text: None
 
 
 _current = ContextVar("budget", default=Budget())  # noqa: B039 - it is immutable
@@ -43,6 +45,10 @@ def left_s() -> float:
 def checkpoint(progress: str = "") -> None:
     """Call this before using a run's result, which a Ctrl-C may have turned into a finding."""
     _current.get().report(progress)
+
+
+def announce(finding: str) -> None:
+    _current.get().announce(finding)
 
 
 def has_time_for(name: str, work: str) -> bool:

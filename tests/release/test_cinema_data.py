@@ -18,10 +18,8 @@ from raytx import Client, DefiniteError, Operator, connect
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.migrations.formats import data_version
-from raytx.orchestrator.transaction_log import lost_work
 from raytx.testing.postgres_server import PostgresServer
 from release.arena import till_site
-from release.packing import KEPT_MS
 from release.postgres_dumps import restore
 from release.reading import (
     OF_24EC799,

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 from pydantic import BaseModel
 
-from raytx import App, BatchResult, Call, Flow, Refused, Service, StepError, Subflow, Tx
+from raytx import App, BatchResult, Call, Flow, Refused, Schedule, Service, StepError, Subflow, Tx
 from raytx.testing import provider_books
 from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.run_report import last_line, to_json
@@ -58,6 +58,10 @@ async def start_report(tx: Tx, due: Due) -> None:
     tx.start_all("idle", children, key=f"batch/{due.number}", then="renew", input=Report())
 
 
+def due_on(tick):
+    return Due(number=tick.toordinal())
+
+
 async def idle(tx: Tx, due: Due) -> None: ...
 
 
@@ -90,13 +94,18 @@ def billing(kind, *, has_bug):
         "in a batch": (start_batch, [], []),
         "after a batch": (start_report, [], [flow("idle", idle)]),
         "subflow": (call, [subflow], []),
+        "scheduled": (idle, [], []),
+        "started by a scheduled flow": (idle, [], [flow("nightly", starting("renew"))]),
     }[kind]
     first = flow("first", run, services, example=lambda n: Due(number=n))
 
     def books_balance(ended):
         assert ended.captured("cards") == CENTS * len(ended.committed("renew"))
 
-    return App(flows=[first, renewal, *others], invariants=[books_balance])
+    scheduled = {"scheduled": "renew", "started by a scheduled flow": "nightly"}.get(kind)
+    daily = Schedule("daily", scheduled or "", cron="0 3 * * *", input=due_on)
+    schedules = [daily] if scheduled else []
+    return App(flows=[first, renewal, *others], schedules=schedules, invariants=[books_balance])
 
 
 @pytest.fixture
@@ -122,6 +131,8 @@ KINDS = [
     "in a batch",
     "after a batch",
     "subflow",
+    "scheduled",
+    "started by a scheduled flow",
 ]
 
 
@@ -129,7 +140,8 @@ KINDS = [
 def test_a_bug_after_a_refusal_is_found(tested, kind):
     (found,) = tested(billing(kind, has_bug=True))["violations"]
     assert "books_balance fails" in found
-    assert "in the first run of renew, step charge is refused" in found
+    assert "step charge is refused" in found
+    assert ("in the first run of renew" in found) is (kind != "scheduled")
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -142,3 +154,9 @@ def test_the_last_line_names_a_started_flow_that_got_no_paths_of_its_own(tested,
     monkeypatch.setattr(crash_sweep, "is_emptied", lambda _: True)
     told = tested(billing("started", has_bug=True))
     assert told["last_line"].startswith("passed, but without faults in renew")
+
+
+def test_the_last_line_names_a_flow_with_paths_that_were_not_followed(tested, monkeypatch):
+    monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
+    told = tested(billing("started", has_bug=True))
+    assert told["last_line"].startswith("passed, but not on every path of first, renew")

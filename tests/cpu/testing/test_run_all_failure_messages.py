@@ -10,9 +10,10 @@ from queue import SimpleQueue
 from unittest.mock import MagicMock
 
 import pytest
+from rich.console import Console
 
 from polling import WAIT_S
-from raytx import App, Saga, Service, State, Step, Tx
+from raytx import App, Call, Saga, Service, State, Step, Tx
 from raytx.cli import testing as prove
 from raytx.testing import Options, Simulator, Workload, given, run_all, run_report, sweep
 from raytx.testing.simulation import simulator
@@ -98,6 +99,39 @@ def test_a_random_schedule_reports_the_error_of_a_parked_step_first() -> None:
     assert "the printer is on fire" in text.partition("not at rest")[0]
 
 
+class Courier(Service):
+    name = "courier"
+    call_ms_max = 1_000
+
+    async def prepare_collect(self, call: Call, parcel: Parcel) -> None:
+        if call.attempt > 1:
+            raise KeyError("depot")
+
+    commit_collect = None
+
+    async def rollback_collect(self, call: Call, parcel: Parcel, result: None) -> None: ...
+
+
+@pytest.mark.parametrize("fault", ["never", "limited"])
+def test_a_failed_scenario_shows_neither_its_own_fault_nor_the_protocol(fault) -> None:
+    async def collects(tx: Tx, parcel: Parcel) -> None:
+        await tx.step("courier.collect", parcel)
+
+    scenario = given(app_of(collects, Courier())).submitted("send", PARCEL)
+    with pytest.raises(AssertionError) as raised:
+        scenario.provider("courier", fault).expect("COMMITTED")
+    assert "KeyError: 'depot'" in str(raised.value).partition("\n")[0]
+    assert " gets " not in str(raised.value)
+
+
+def test_a_passing_test_prints_no_traceback() -> None:
+    results = run_all.Results(tracebacks={("a place",): "Traceback (most recent call last)"})
+    printed = Console(record=True)
+    printed.print(run_report.render(run_all.CheckPlan(LOCKING), results))
+    assert results.passes
+    assert "Traceback" not in printed.export_text()
+
+
 class BrokenRegister(Register):
     def transact_open(self, state: State, request: Parcel) -> Parcel:
         return Parcel(to=state["renamed"])
@@ -129,6 +163,17 @@ def test_a_failed_scenario_reports_the_exception_of_a_handler_first(run) -> None
     assert "KeyError: 'renamed'" in first
     assert RAISED_AT in first
     assert len(others) < 50
+
+
+@pytest.mark.slow
+def test_a_finding_is_announced_once_and_before_the_other_checks() -> None:
+    lines = []
+    run_all.run_all(run_all.CheckPlan(f"{__name__}:broken"), lines.append, lines.append)
+    lines = [line for line in lines if line]
+    found = [line for line in lines if line.startswith("found so far: ")]
+    assert "KeyError: 'renamed'" in found[0]
+    assert len(set(found)) == len(found)
+    assert any(line not in found for line in lines[lines.index(found[0]) :])
 
 
 @pytest.mark.parametrize("part", ["sweep", "simulator"])

@@ -96,7 +96,5 @@ def test_a_lost_server_is_not_reported_as_a_violation(postgres_url, admin) -> No
 
 
 def test_sigterm_leaves_no_scratch_schema_behind(postgres_url) -> None:
-    with patch.object(
-        PostgresLogTables, "look_up", lambda *_: signal.raise_signal(signal.SIGTERM)
-    ):
+    with patch.object(PostgresLogTables, "look_up", lambda *_: signal.raise_signal(signal.SIGTERM)):
         assert run_on(postgres_url).exit_code == 130

@@ -12,7 +12,6 @@ from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.world import ViolationError, World
 
-LEAD_UP_EVENTS = 30
 # These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
@@ -54,13 +53,11 @@ def verdict(cluster: World, error: ViolationError) -> Breach:
 
 
 def events_before(cluster: World, guarantee: str = "") -> list[tuple[int, str, str]]:
-    """Return the last few events before a failure, or [] if the app's code had no errors."""
-    if not app_errors(cluster):
-        return []
+    """Return the events that have led to a failure."""
     # Cut the trace at the last error, because a transaction that never ends adds only retries
     # and polls after that point.
     end = max(cluster.mistakes.values(), default=None) if guarantee == Guarantee.LIVE else None
-    return cluster.trace[:end][-LEAD_UP_EVENTS:]
+    return cluster.trace[:end]
 
 
 def describe_error(record: Decided | Parked) -> str:

@@ -17,7 +17,7 @@ from raytx.orchestrator.app_code.user_code import Tracebacks
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.errors import config_error
-from raytx.testing.budget import checkpoint, left_s
+from raytx.testing.budget import announce, checkpoint, left_s
 from raytx.testing.simulation.checks.amounts import has_audit
 from raytx.testing.simulation.observers.story import Exercised
 from raytx.testing.simulation.stores.storage import InitialState
@@ -118,6 +118,7 @@ class SampledSweep:
         notes: likely trouble that breaks no guarantee.
         exercised: the flows and handlers that have run.
         caused: the started flows and subflows that have paths of their own in this sweep.
+        with_untried_paths: the flows that have more paths than a sweep follows.
     """
 
     is_ready = True
@@ -137,6 +138,7 @@ class SampledSweep:
         self.notes: list[str] = []
         self.exercised = Exercised()
         self.caused: set[str] = set()
+        self.with_untried_paths: set[str] = set()
         self._waiting: Iterator[tuple[int, NamedTrial]] = iter(())
         self._numbers: dict[Trial, int] = {}
         self._planned: list[NamedTrial] = []
@@ -251,7 +253,7 @@ class SampledSweep:
             self._done.add(trial)
             self.exercised.add(result.exercised)
             if kind == REDRIVES and result.stuck:
-                self.notes.append(f"{_PARKED_REDRIVE}: {result.stuck}")
+                self._note(f"{_PARKED_REDRIVE}: {result.stuck}")
             if not add_result(self.report, kind, result):
                 self.failed_run = number
 
@@ -291,8 +293,13 @@ class SampledSweep:
                 return self._add_faultless(workload, books, CROWDS, result)
             orders = described(result.trial.case.crowd or ())
             notes[code] = _BOTH_WIN.format(code=code, orders=orders)
-        self.notes += notes.values()
+        for note in notes.values():
+            self._note(note)
         return True
+
+    def _note(self, trouble: str) -> None:
+        self.notes.append(trouble)
+        announce(trouble)
 
     def _plan(self, workload: Workload, paths: list[Sweep], pairs_max: int | None) -> None:
         first, later = in_rounds(workload.app, paths)
@@ -306,6 +313,8 @@ class SampledSweep:
         self.singles = len(first) + len(later)
         cases = [path.base.trial.case for path in paths]
         self.caused = {case.focus for case in cases if case.focus}
+        cut_short = (path.base.trial.case for path in paths if path.has_untried_successors)
+        self.with_untried_paths = {case.focus or workload.saga.name for case in cut_short}
         crowds = list[Case]()
         varied = list[Case]()
         if checks_amounts_of_crowds(workload.app):

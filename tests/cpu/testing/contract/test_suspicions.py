@@ -47,6 +47,15 @@ def sending(key_of):
     return lambda verb, call: provider(verb, call, key_of(call))
 
 
+def refunding(other_name=None, amount=None):
+    async def send(_verb, call):
+        provider_books().release(call.reference, amount=amount)
+        if other_name:
+            provider_books().release(other_name(call))
+
+    return send
+
+
 def catching(error, returned=None):
     async def send(verb, call):
         try:
@@ -127,7 +136,11 @@ def hazards_of(*reports):
         ("hold", sending(lambda call: f"{call.reference}{int(time.time())}"), "unstable_key"),
         ("hold", retrying(lambda call, number: f"{call.reference}{number}"), "unstable_key"),
         ("capture", sending(lambda call: f"{call.reference}{call.attempt}"), "unstable_key"),
-        ("release", sending(lambda _: ""), "unstable_key"),
+        ("release", refunding(amount=5), "unstable_key"),
+        ("release", refunding(lambda call: f"try {call.attempt}"), "unstable_key"),
+        ("release", sending(lambda _: ""), ""),
+        ("capture", sending(lambda _: ""), ""),
+        ("hold", sending(lambda call: f"/deposits/{call.reference}"), ""),
         ("hold", catching(Exception, Refused("DECLINED")), "swallowed_error"),
         ("hold", catching(TimeoutError, Refused("DECLINED")), "swallowed_error"),
         ("hold", catching(httpx2.HTTPError, Refused("DECLINED")), "swallowed_error"),
