@@ -132,15 +132,8 @@ TESTING_LAYERS = (
     *("private_databases", "temporary_servers"),
     *("contract", *(f"contract.{name}" for name in CONTRACT_LAYERS)),
     *("simulation", *(f"simulation.{name}" for name in SIMULATION_LAYERS)),
-    *(
-        "race_check",
-        "finding_texts",
-        "denials",
-        "tick_examples",
-        "run_all",
-        "untested",
-        "run_report",
-    ),
+    *("race_check", "finding_texts", "denials", "tick_examples"),
+    *("run_all", "untested", "run_report"),
 )
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (

@@ -87,8 +87,8 @@ def wrong_calls(page: str) -> list[str]:
 def wrong_options(page: str) -> list[str]:
     """Return the options that appear alone in a code span but belong to no command."""
     # These options belong to docs/generate.py, tests/chaos/canaries.py, tests/seeded/hunt.py,
-    # tests/mutation/run.py and CPython's configure.
-    scripts = {"--check", "--leak", "--refresh", "--quick", "--enable-optimizations"}
+    # tests/mutation/run.py, CPython's configure and Django's migrate.
+    scripts = {"--noinput", "--check", "--leak", "--refresh", "--quick", "--enable-optimizations"}
     known = set().union(*commands().values(), benchmark_options()) | {"--version"} | scripts
     alone = [span for span in SPAN.findall(FENCED.sub("", page)) if span.startswith("--")]
     return [option for span in alone for option in OPTION.findall(span) if option not in known]

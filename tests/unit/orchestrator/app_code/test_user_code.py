@@ -86,7 +86,7 @@ def test_the_description_names_the_last_line_of_the_apps_code(call, where, told)
 
 
 def test_the_app_may_be_an_installed_package():
-    own = user_code._OWN
+    own = f"{user_code._ROOT}/"
     libraries = "/venv/lib/python3.11/site-packages/"
     files = [
         f"{own}runner.py",
