@@ -1,14 +1,16 @@
 """Lets background transactions begin only as fast as the shard and the databases keep up.
 
 A priority cannot help a caller whose process is busy with the first steps of a whole batch. Each
-flow's pace therefore rises slowly. It is halved whenever the shard's own timer fires late, or steps
-pile up at the service of one of the flow's databases, which may be another process.
+flow's pace therefore rises slowly. It is halved whenever the shard's own timer fires late. While
+there are callers, it is also halved if steps pile up at the service of one of the flow's databases,
+which may be another process.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from dataclasses import dataclass
+from math import inf
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.core.commit.delivery import Delivery
@@ -37,10 +39,11 @@ class _Tolerance(NamedTuple):
     """How late the timer may fire, and how many background steps one database may have."""
 
     late_ms: int
-    database_steps: int
+    database_steps: float
 
 
-_ALONE: Final = _Tolerance(late_ms=50, database_steps=64)
+# A caller overtakes the queue for a slow database, so that queue alone holds nothing back.
+_ALONE: Final = _Tolerance(late_ms=50, database_steps=inf)
 _WITH_CALLERS: Final = _Tolerance(late_ms=10, database_steps=4)
 
 
