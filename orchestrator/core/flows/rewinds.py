@@ -3,7 +3,7 @@
 A *rewind* is a part that undoes the flow's held steps. Its stage also replaces the stages of those
 steps and all later ones, so every replay skips them and sends their steps under new names.
 
-A wait cannot be repeated, so a flow rewinds at most to its latest wait.
+A wait, a pivot and a turn cannot be repeated, so a flow rewinds at most to the latest of them.
 """
 
 from __future__ import annotations

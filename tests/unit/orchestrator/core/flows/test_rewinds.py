@@ -1,6 +1,16 @@
 """A rewind has only the effects that the core may have, such as the log events of the manual."""
 
+from raytx.orchestrator.core.flows.rewinds import plan_rewind
 from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.records import (
+    AnsweredStep,
+    FlowRecords,
+    LoggedStep,
+    Part,
+    Staged,
+    StepAnswer,
+)
+from raytx.orchestrator.wire.turns import JOIN, TURNS, WAIT
 from unit.orchestrator.core.chain_bench import ChainBench
 
 
@@ -16,3 +26,16 @@ def test_opposed_flows_both_commit_after_one_rewind():
     bench.wait(2_000)
     finished = [one.kind for service, one in bench.sent if service == "provider" and one.kind]
     assert sorted(finished) == [Kind.COMMIT, Kind.COMMIT, Kind.ROLLBACK]
+
+
+def test_a_rewind_that_repeats_the_earlier_calls_keeps_the_turn():
+    """Its rollback would pass the turn on early, and could also remove the flow's new place."""
+    held = LoggedStep("put", "left", "put")
+    part = Part(execution=1, steps=[AnsweredStep(held, StepAnswer("put"))], unsettled=())
+    stages = [
+        Staged("t", 0, 0, [], [LoggedStep(JOIN, TURNS, JOIN)]),
+        Staged("t", 1, 0, [], [LoggedStep(WAIT, TURNS, WAIT)]),
+        Staged("t", 2, 0, [], [LoggedStep("pay", "provider", "pay")]),
+        Staged("t", 3, 0, [], [], part=part, abandoned=["pay"]),
+    ]
+    assert plan_rewind(FlowRecords(stages)) == (2, [held])
