@@ -60,8 +60,14 @@ _FOR_STEPS: Final = (
     "anyio.to_thread:run_sync",
 )
 # These stay installed from a service's first call to a provider, to tell whether a call that could
-# not connect has sent an earlier request. They only pass on all other writes.
-_FOR_CALLS: Final = ("socket:socket.send", "socket:socket.sendall", "ssl:SSLSocket.send")
+# not connect has sent an earlier request. They only pass on all other writes and jobs.
+_FOR_CALLS: Final = (
+    "socket:socket.send",
+    "socket:socket.sendall",
+    "socket:socket.sendmsg",
+    "ssl:SSLSocket.send",
+    "concurrent.futures:ThreadPoolExecutor.submit",
+)
 # These are only installed in the processes of a deployment on Ray.
 _FOR_DEPLOYMENTS: Final = (
     # From the start of an actor on Ray, to keep a copy of what the app prints.

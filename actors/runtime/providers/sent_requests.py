@@ -2,27 +2,33 @@
 
 A refused connection alone is no proof: the handler, or its SDK, may have sent another request
 before. So raytx also notes whether the call has written to any TCP socket. It cannot see the writes
-of compiled clients, such as gRPC's.
+of compiled clients, such as gRPC's, or those of an SDK's own background thread.
 """
 
 import socket
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from pkgutil import resolve_name
 from typing import Any, Final
 
 from raytx.actors.runtime.providers.call_errors import has_failed_to_connect
 from raytx.lending import patches
 
-_WRITES: Final = ("socket:socket.send", "socket:socket.sendall", "ssl:SSLSocket.send")
+_WRITES: Final = (
+    "socket:socket.send",
+    "socket:socket.sendall",
+    "socket:socket.sendmsg",
+    "ssl:SSLSocket.send",
+)
+_SUBMIT: Final = "concurrent.futures:ThreadPoolExecutor.submit"
 _OF_THE_INTERNET: Final = (socket.AF_INET, socket.AF_INET6)
 
 
 @dataclass(slots=True)
 class SentRequests:
-    """What one call has sent, from any of its tasks and threads."""
+    """What one call has sent, from any of its tasks, and its jobs in thread pools."""
 
     has_written: bool = False
 
@@ -45,6 +51,27 @@ def watch_requests() -> SentRequests:
 def _install() -> None:
     for target in _WRITES:
         patches.install(target, _noting(resolve_name(target)))
+    patches.install(_SUBMIT, _passing_on(resolve_name(_SUBMIT)))
+
+
+def _passing_on(own_submit: Callable[..., Any]) -> Callable[..., Any]:
+    """Unlike `asyncio.to_thread`, a pool does not give its job the caller's context."""
+
+    @wraps(own_submit)
+    def submit(pool: Any, job: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+        if (sent := SENT.get()) is not None:
+            job = partial(_run_for, sent, job)
+        return own_submit(pool, job, *values, **options)
+
+    return submit
+
+
+def _run_for(sent: SentRequests, job: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+    token = SENT.set(sent)
+    try:
+        return job(*values, **options)
+    finally:
+        SENT.reset(token)
 
 
 def _noting(write: Callable[..., Any]) -> Callable[..., Any]:

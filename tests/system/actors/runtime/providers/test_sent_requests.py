@@ -5,6 +5,7 @@ import smtplib
 import socket
 import threading
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx2
@@ -55,12 +56,27 @@ def with_requests(port):
         session.get(f"http://127.0.0.1:{port}", timeout=WAIT_S)
 
 
+def in_a_pool(port):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(with_urllib, port).result()
+
+
+def with_sendmsg(port):
+    """This is how the `writelines` of an asyncio transport sends, from Python 3.12 on."""
+    with socket.create_connection(("127.0.0.1", port)) as connection:
+        connection.sendmsg([b"GET / HTTP/1.1\r\n", b"\r\n"])
+        connection.recv(1_000)
+
+
 CLIENTS = {
+    "pool": in_a_pool,
+    "sendmsg": with_sendmsg,
     "urllib": with_urllib,
     "requests": with_requests,
     "httpx": lambda port: httpx2.get(f"http://127.0.0.1:{port}", trust_env=False),
     "smtplib": lambda port: smtplib.SMTP("127.0.0.1", port, local_hostname="test"),
 }
+LIBRARIES = [*CLIENTS, "async", "thread", "executor"]
 
 
 class Keyless(Service):
@@ -79,6 +95,8 @@ class Keyless(Service):
             for port in payout.ports:
                 if payout.client == "thread":
                     await asyncio.to_thread(with_urllib, port)
+                elif payout.client == "executor":
+                    await asyncio.get_running_loop().run_in_executor(None, with_urllib, port)
                 else:
                     await client.get(f"http://127.0.0.1:{port}")
 
@@ -105,14 +123,14 @@ def client(tmp_path, monkeypatch):
         yield client
 
 
-@pytest.mark.parametrize("library", [*CLIENTS, "async", "thread"])
+@pytest.mark.parametrize("library", LIBRARIES)
 def test_a_refused_connection_is_retried(client, ports, library):
     client.start(pay_out, Payout(client=library, ports=[ports[1]]), key="k").answer(WAIT_S)
     until(lambda: Keyless.tries > 2 or parked_codes(client))
     assert parked_codes(client) == []
 
 
-@pytest.mark.parametrize("library", ["urllib", "requests", "httpx", "async", "thread"])
+@pytest.mark.parametrize("library", [one for one in LIBRARIES if one != "smtplib"])
 def test_a_refused_connection_after_a_request_is_not(client, ports, library):
     client.start(pay_out, Payout(client=library, ports=list(ports)), key="k").answer(WAIT_S)
     until(lambda: Keyless.tries > 1 or parked_codes(client))
