@@ -124,6 +124,11 @@ class CallQueues:
         """Whether the service declares a limit, or has been paused."""
         return self._limit is not None or self._paused_until_s > -math.inf
 
+    def holds_back(self, group: Group) -> bool:
+        """Whether a call may wait for hours: under a limit, or behind other background calls."""
+        is_queued = group > Group.AWAITED and not self._slots.has_room(group)
+        return self.is_limiting or is_queued
+
     async def take(self, claim: Claim) -> bool:
         """Wait until a call may start, and return whether it had to wait. `release` must follow."""
         loop = asyncio.get_running_loop()

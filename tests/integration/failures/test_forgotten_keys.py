@@ -1,5 +1,6 @@
 """No call of unknown effect is repeated under a key that its provider may have forgotten."""
 
+import asyncio
 import json
 import re
 import shlex
@@ -128,7 +129,24 @@ class Mail(Service):
         return Refused("BOUNCED")
 
 
+class SlowBank(Service):
+    name = "slow_bank"
+    commit_pay = None
+
+    def reset(self):
+        self.references = []
+        self.is_open = False
+
+    async def prepare_pay(self, call: Call, sale: Sale) -> None:
+        self.references.append(call.reference)
+        if not self.is_open:
+            await asyncio.Event().wait()
+
+    async def rollback_pay(self, call: Call, sale: Sale, result: None) -> None: ...
+
+
 wallet = ForgetfulWallet()
+slow_bank = SlowBank()
 mail = Mail()
 shipped = Event("shipped", bool)
 
@@ -184,7 +202,14 @@ async def pay_in_halves(tx: Tx, sale: Sale) -> None:
     await tx.gather(tx.step(wallet.prepare_pay, sale), tx.step(wallet.prepare_pay, sale))
 
 
-app = App(flows=[buy, buy_later, pay_on_delivery, reward, renew, transfer, thank, pay_in_halves])
+@Flow.define(services=[slow_bank])
+async def deposit(tx: Tx, sale: Sale) -> None:
+    await tx.step(slow_bank.prepare_pay, sale)
+
+
+app = App(
+    flows=[buy, buy_later, pay_on_delivery, reward, renew, transfer, thank, pay_in_halves, deposit]
+)
 
 
 class WalletShop:
@@ -193,9 +218,9 @@ class WalletShop:
         self.ahead_ms = 0
         self.client = None
 
-    def start(self):
+    def start(self, **more):
         # A service's inquiries make it repeat a commit too.
-        settings = Settings(in_doubt_after_ms=100)
+        settings = Settings(in_doubt_after_ms=100, **more)
         self.client = connect(self.data, app=f"{__name__}:app", settings=settings, in_process=True)
 
     def pass_hours(self, hours, *, is_down=False):
@@ -234,6 +259,10 @@ class WalletShop:
     def parked(self):
         found = self.client.transactions(TransactionQuery(parked=True)).answer()
         return sorted(step.code for one in found for step in one.parked_steps)
+
+    def notes(self, service):
+        with closing(place_at(self.data).read_service(service)) as store:
+            return store.value(f"SELECT count(*) FROM {store.prefix}calls")
 
     def fail(self, sale, key="o1", flow=buy):
         self.client.start(flow, sale, key=key).answer(WAIT_S)
@@ -487,6 +516,22 @@ def test_a_backlog_that_was_never_sent_outlasts_a_long_stop(shop):
     shop.pass_hours(48, is_down=True)
     shop.run("raytx resume --service wallet")
     until(lambda: wallet.effects or shop.parked(), ["perform"])
+
+
+def test_a_call_that_only_waited_for_a_slot_outlasts_a_long_stop(shop):
+    shop.client._close_and_log(0)
+    shop.start(outside_calls_max=1)
+    slow_bank.reset()
+    for key in "o1", "o2", "o3":
+        shop.client.start(deposit, Sale(), key=key).answer(WAIT_S)
+    # The first call has left, and the service has noted that the others have not.
+    until(lambda: (len(slow_bank.references), shop.notes("slow_bank")), (1, 2))
+    shop.client._close_and_log(0)
+    slow_bank.is_open = True
+    shop.ahead_ms += HOUR_MS
+    shop.start()
+    until(lambda: len(slow_bank.references) + len(shop.parked()), 4)
+    assert (shop.parked(), len(set(slow_bank.references))) == ([FORGOTTEN], 3)
 
 
 def test_a_restore_does_not_trust_that_a_call_was_never_sent(shop):
