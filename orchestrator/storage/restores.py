@@ -25,6 +25,8 @@ LATE_CANCELS_MS: Final = "late_cancels_ms"
 UPGRADED_MS: Final = "upgraded_ms"
 # The meta value with the `location_name` at which the log last ran; see `outside_marks`.
 LOCATION: Final = "location"
+# The meta value with the highest loss epoch that the log has put into an outside mark, if any.
+MARKED_EPOCH: Final = "marked_epoch"
 # The meta value with the time of the latest loss, if it was over a week old when the data got
 # format 18 or 19, and otherwise 0. See `LastLoss.is_inherited`.
 INHERITED_LOSS_MS: Final = "inherited_loss_ms"

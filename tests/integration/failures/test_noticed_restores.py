@@ -3,6 +3,7 @@
 import json
 import shutil
 import time
+from contextlib import closing
 from datetime import timedelta
 
 import psycopg
@@ -15,6 +16,9 @@ from raytx import Abort, App, Call, DatabaseService, Event, Flow, Service, Tx, c
 from raytx.cli.main import cli
 from raytx.orchestrator.storage import outside_marks
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.wire.runs import of_start
+from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 
 class Order(BaseModel):
@@ -180,6 +184,28 @@ def test_machines_that_take_turns_see_no_loss(data, home):
         home(machine)
         run(data, f"o{number}")
     assert losses(data) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("home", "postgres_installed")
+def test_a_failover_that_turns_out_to_be_lossless_raises_no_later_alarm():
+    with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
+        url = url_of_all(primary, standby)
+        run(url, "o1")
+        standby.follow(primary, synchronous=False)
+        place = place_at(url)
+        with closing(place.open_log(of_start(place.record().run))) as predecessor:
+            standby.catch_up(primary)
+            primary.stop()
+            standby.promote()
+            run(url, "o2")
+            assert losses(url) == 1
+            # Only the log's previous owner can tell that the standby had all commits.
+            with pytest.raises(SupersededError):
+                predecessor.confirm()
+        assert losses(url) == 0
+        run(url, "o3")
+        assert losses(url) == 0
 
 
 @pytest.mark.parametrize("damage", ["no folder", "torn mark"])
