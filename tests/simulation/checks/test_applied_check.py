@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from raytx.orchestrator.wire.records import Decided, Decision
-from raytx.testing.simulation.world import World
+from simulation.engine.cluster import CheckedCluster
 
 
 @pytest.mark.parametrize(("charge", "fails"), [("COMMITTED", False), ("ROLLED_BACK", True)])
@@ -14,5 +14,5 @@ def test_a_saga_with_replaced_steps_needs_only_its_prepared_steps_to_commit(char
     decided = Decided("order", Decision.COMMIT, 0, outline="charge.r1@cards", commits=[*states])
     cluster = Mock(decisions={"order": decided}, applied={}, app=Mock(by_service=["cards"]))
     cluster.stores.history_of.return_value = [Mock(step=one, state=states[one]) for one in states]
-    World.check_applied(cluster, "order")
+    CheckedCluster.check_applied(cluster, "order")
     assert cluster.violation.called == fails
