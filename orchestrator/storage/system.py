@@ -21,8 +21,6 @@ from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
-import psutil
-
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.extras import install_module
 
@@ -160,14 +158,6 @@ def keep_read_lock(path: Path, start: int, length: int) -> int | None:
     with suppress(OSError):
         fcntl.fcntl(fd, fcntl.F_OFD_SETLK, _LOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, start, length, 0))
     return fd
-
-
-def mounted_file_systems() -> list[tuple[str, str, str]]:
-    """Return the mount point, type and source of each mount, for a system without /proc."""
-    with suppress(OSError):
-        mounts = psutil.disk_partitions(all=True)
-        return [(mount.mountpoint, mount.fstype, mount.device) for mount in mounts]
-    return []
 
 
 @cache

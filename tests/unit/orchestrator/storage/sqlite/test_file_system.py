@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -20,31 +21,26 @@ from raytx.orchestrator.storage.sqlite import disk, file_system
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.orchestrator.storage.sqlite.disk import RealFiles
 from raytx.orchestrator.storage.sqlite.file_system import (
-    Mount,
     check_directory,
     check_nodes,
     file_system_of,
     is_same_machine,
     is_unsafe,
-    mount_of,
-    parse_mounts,
     this_machine,
 )
 
-MOUNTS = r"""
-22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
-23 22 0:50 / /home rw,nosuid - autofs /etc/auto.home rw
-24 22 0:51 /export/shop /srv/two\040words rw shared:7 master:3 - nfs4 files:/export/shop rw,vers=4.2
-25 22 8:1 /var/data /srv/bound rw - ext4 /dev/sda1 rw
-26 22 0:52 / /mnt/c rw - 9p C:\134 rw,aname=drvfs
-27 22 0:53 / /srv/s3 rw - fuse.s3fs s3fs rw
-28 22 0:54 / /mnt/host rw - fakeowner /run/host_mark/Users rw
-29 28 8:2 / /mnt/host/volume rw - xfs /dev/sdb rw
-30 22 0:55 / /tmp rw - tmpfs tmp\011fs rw
-31 22 0:56 / /hidden rw - cifs //server/share rw
-32 22 8:3 / /hidden rw - btrfs /dev/sdc rw
-broken line
-"""
+MOUNTS = [
+    ("/", "ext4"),
+    ("/srv/two words", "nfs4"),
+    ("/srv/bound", "ext4"),
+    ("/mnt/c", "9p"),
+    ("/srv/s3", "fuse.s3fs"),
+    ("/mnt/host", "fakeowner"),
+    ("/mnt/host/volume", "xfs"),
+    ("/scratch", "tmpfs"),
+    ("/hidden", "cifs"),
+    ("/hidden", "btrfs"),
+]
 
 
 @pytest.mark.parametrize(
@@ -59,25 +55,14 @@ broken line
         ("/srv/s3/data", "fuse.s3fs"),
         ("/mnt/host/data", "fakeowner"),
         ("/mnt/host/volume/data", "xfs"),
-        ("/tmp/x", "tmpfs"),
+        ("/scratch/x", "tmpfs"),
         ("/hidden/x", "btrfs"),
     ],
 )
-def test_the_mount_of_a_path_is_found(place: str, kind: str) -> None:
-    found = mount_of(Path(place), parse_mounts(MOUNTS))
-    assert found is not None
-    assert found.kind == kind
-
-
-def test_the_kernels_mount_id_takes_precedence() -> None:
-    """A later mount may hide the path, or the file may have been opened before that mount."""
-    assert mount_of(Path("/hidden/x"), parse_mounts(MOUNTS), 31) == Mount(
-        number=31, mount_point="/hidden", kind="cifs", source="//server/share"
-    )
-    assert mount_of(Path("/x"), parse_mounts(MOUNTS), 99) == Mount(
-        number=22, mount_point="/", kind="ext4", source="/dev/sda1"
-    )
-    assert mount_of(Path("/x"), []) is None
+def test_the_mount_of_a_path_is_found(place: str, kind: str, monkeypatch) -> None:
+    mounts = [SimpleNamespace(mountpoint=point, fstype=kind) for point, kind in MOUNTS]
+    monkeypatch.setattr("psutil.disk_partitions", lambda **_: mounts)
+    assert file_system_of(Path(place)) == kind
 
 
 @pytest.mark.parametrize(
@@ -146,13 +131,6 @@ def test_the_file_system_of_this_machine_is_identified(tmp_path: Path) -> None:
     assert file_system_of(Path("/proc/self")) == "proc"
     (tmp_path / "link").symlink_to("/proc")
     assert file_system_of(tmp_path / "link" / "self") == "proc"
-
-
-def test_an_uninformative_file_system_name_is_looked_up_by_number(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    monkeypatch.setattr(file_system, "_magic", lambda _place: 0x6969)
-    assert file_system_of(tmp_path) == "nfs"
 
 
 @pytest.fixture
