@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from raytx.orchestrator.telemetry.export import samples
@@ -27,7 +28,6 @@ _AGENTS_AT_ONCE = 64
 # Ignore HTTP_PROXY, because the proxy may be unable to reach the agents.
 _WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _SILENT = "# no answer from"
-_ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) -> str:
@@ -110,10 +110,17 @@ def _scrape_agent(agent: str, headers: Mapping[str, str], timeout_s: float) -> s
 
 
 def _written(rows: Iterable[tuple[str, str, str, Mapping[str, str], float]]) -> str:
-    """Group samples by name, because the format allows each comment only once."""
-    families: dict[str, dict[str, None]] = {}
+    """Write samples, each given with its name, help text, type, labels and value."""
+    from prometheus_client import Metric, generate_latest  # noqa: PLC0415 - the supervisor does not need it
+
+    families: dict[str, Metric] = {}
+    seen = set[object]()
     for name, about, kind, labels, value in rows:
-        pairs = ",".join(f'{label}="{text.translate(_ESCAPES)}"' for label, text in labels.items())
-        lines = families.setdefault(name, {f"# HELP {name} {about}\n# TYPE {name} {kind}\n": None})
-        lines[f"{name}{{{pairs}}} {value:.15g}\n"] = None
-    return "".join(map("".join, families.values()))
+        family = name.removesuffix("_total") if kind == "counter" else name
+        # Prometheus rejects a sample that occurs twice.
+        if (series := (name, *sorted(labels.items()))) not in seen:
+            seen.add(series)
+            families.setdefault(name, Metric(family, about, kind)).add_sample(
+                name, dict(labels), value
+            )
+    return generate_latest(SimpleNamespace(collect=families.values)).decode()

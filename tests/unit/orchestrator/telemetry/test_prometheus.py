@@ -29,22 +29,16 @@ def test_a_sample_is_one_line_with_its_type_before_it() -> None:
     lines = to_text(
         [status_of_a_shard(), ActorStatus(name="log", state="unreachable")], NAMESPACE
     ).splitlines()
+    own = 'actor="shard-0",deployment="raytx-5a579b33"'
     counted = lines.index(
-        r'ray_raytx_transactions_total{saga="buy",outcome="aborted",code="said \"no\"\\",'
-        r'actor="shard-0",'
-        'deployment="raytx-5a579b33"} 7'
+        r'ray_raytx_transactions_total{actor="shard-0",code="said \"no\"\\",'
+        'deployment="raytx-5a579b33",outcome="aborted",saga="buy"} 7.0'
     )
     assert lines[counted - 1] == "# TYPE ray_raytx_transactions_total counter"
     assert "# TYPE ray_raytx_open gauge" in lines
-    assert (
-        'ray_raytx_append_ms_bucket_total{le="7",actor="shard-0",deployment="raytx-5a579b33"} 1'
-        in lines
-    )
-    assert (
-        'ray_raytx_append_ms_bucket_total{le="3",actor="shard-0",deployment="raytx-5a579b33"} 0'
-        in lines
-    )
-    assert 'ray_raytx_append_ms_count_total{actor="shard-0",deployment="raytx-5a579b33"} 1' in lines
+    assert f'ray_raytx_append_ms_bucket_total{{{own},le="7"}} 1.0' in lines
+    assert f'ray_raytx_append_ms_bucket_total{{{own},le="3"}} 0.0' in lines
+    assert f"ray_raytx_append_ms_count_total{{{own}}} 1.0" in lines
     assert len({line for line in lines if line.startswith("# TYPE")}) == 5
 
 
