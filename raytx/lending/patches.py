@@ -73,8 +73,6 @@ _FOR_DEPLOYMENTS: Final = (
     # From the start of an actor on Ray, to keep a copy of what the app prints.
     "sys:stdout.write",
     "sys:stderr.write",
-    # While a supervisor runs a head, because Ray blames every exit of an actor on a lack of memory.
-    "ray._private.worker:print_to_stdstream",
     # While a supervisor starts Ray's dashboard, to give that process another home directory.
     "ray._private.services:start_ray_process",
 )

@@ -182,7 +182,6 @@ def test_an_upgrade_a_rotation_a_restart_and_a_wrong_url_lose_no_order(site):
     site.server.start()
     customers.await_commits("PostgreSQL has restarted")
     assert all("has restarted or failed over" in one.output for one in site.replicas)
-    assert not any(re.search("OOM|memory|actor_lost", one.output) for one in site.replicas)
 
     for variable, service in (("RAYTX_BOOKS_URL", "books"), ("RAYTX_BANK_BASE_URL", "bank")):
         scheme = site.variables[variable].partition(":")[0]

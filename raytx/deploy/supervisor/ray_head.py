@@ -47,7 +47,6 @@ from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import actor_names
 from raytx.deploy.supervisor import ray_worker
 from raytx.deploy.supervisor.fork_server import ForkServer
-from raytx.deploy.supervisor.lost_actors import report_lost_actors
 from raytx.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.deploy.supervisor.ray_servers import LOOPBACK, RayServers, ReservedPorts
 from raytx.orchestrator.app_code.import_path import CODE_PATH
@@ -261,7 +260,6 @@ def _start(
     undo.callback(token_path.unlink, missing_ok=True)
     undo.callback(targets.unlink, missing_ok=True)
     undo.callback(ports.release)
-    undo.callback(report_lost_actors())
     undo.callback(remove_head, temp_dir)
     # systemd-tmpfiles spares a directory that is locked; see tmpfiles.d(5).
     descriptor = os.open(temp_dir, os.O_RDONLY)
