@@ -27,6 +27,9 @@ def to_records(key, value):
 def migrating(*migrations) -> App:
     service = theatre.Hall()
     service.state_migrations = list(migrations)
+    for number, migration in enumerate(migrations):
+        if migration.__name__ == "<lambda>":
+            migration.__name__ = f"migration_{number}"
     return app_with(service)
 
 

@@ -33,6 +33,10 @@ def swap_names(key, value):
     return {{"free": "taken", "taken": "free"}.get(key, key): value}
 
 
+def unwrap(key, value):
+    return value["x"]
+
+
 def add_suffix(key, value):
     return {f"{key}!": value}
 
@@ -149,17 +153,11 @@ def times(factor: int):
     return migrate
 
 
-@pytest.mark.parametrize(
-    ("old", "new"), [(lambda k, v: {k: v * 100}, lambda k, v: {k: v * 2}), (times(100), times(2))]
-)
-def test_migrations_that_share_a_name_run_once_each(used, old, new) -> None:
-    start(used, till_with(old)).close()
-    for migrations, problem in (([new, old], r"moved it to \[1\]"), ([new], "would never run")):
-        with pytest.raises(DefiniteError, match=f"E_CONFIG: .*{problem}"):
-            start(used, till_with(*migrations))
-    for _ in range(2):
-        start(used, till_with(old, new)).close()
-    assert state_of(used, "till") == {"total": 3_980}
+def test_a_second_migration_of_one_factory_is_refused(used) -> None:
+    start(used, till_with(times(100))).close()
+    with pytest.raises(DefiniteError, match=r"E_CONFIG: .*needs a name of its own"):
+        start(used, till_with(times(2), times(100)))
+    assert state_of(used, "till") == {"total": 1_990}
 
 
 def test_a_refused_deploy_migrates_no_service(used) -> None:
@@ -168,7 +166,7 @@ def test_a_refused_deploy_migrates_no_service(used) -> None:
 
     before = [state_of(used, name) for name in ("rooms", "till")]
     for services, problem in (
-        ((SwappedRooms(), till_with(lambda key, value: value["x"])), "failed on the key 'total'"),
+        ((SwappedRooms(), till_with(unwrap)), "failed on the key 'total'"),
         ((WrongAudit(), CentsTill()), "its audit fails on the migrated state: 998 are taken"),
     ):
         with pytest.raises(DefiniteError, match=f"E_CONFIG: .*{problem}"):

@@ -17,7 +17,6 @@ from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.migrations.held_values import HeldKeyError, HeldValues
 from raytx.actors.runtime.migrations.migration_identity import (
     COMPATIBLE,
-    Identity,
     decode_identities,
     identities_of,
     name_of,
@@ -40,6 +39,7 @@ Progress = Callable[[str], None]
 
 PROGRESS_EVERY: Final = 1_000
 KEY_SHOWN_CHARS_MAX: Final = 200
+_RULE: Final = "keep the order and the names, and append new migrations at the end"
 _DUPLICATE: Final = (
     "SELECT key, min(source), max(source) FROM draft GROUP BY key HAVING count(*) > 1 LIMIT 1"
 )
@@ -84,17 +84,13 @@ def check_migrations(service: Any) -> None:
             raise definition_error(cls, f"state_migrations[{number}]", f"must be a plain {form}")
 
 
-def pending_migrations(
-    service: Any, stored: str | None, *, is_deploy: bool = False
-) -> Sequence[StateMigration]:
+def pending_migrations(service: Any, stored: str | None) -> Sequence[StateMigration]:
     """Return the migrations that a store has not had, given its meta value `STATE_MIGRATIONS`.
 
-    Only a deploy rejects an unnamed migration that has changed. A service that restarts must not,
-    because it may have recomputed a migration's arguments.
-
     Raises:
-        DefiniteError: E_CONFIG if the code lacks a migration, has moved it, or has another in its
-            place. A renamed function cannot be told from a new one, which would never run.
+        DefiniteError: E_CONFIG if the code lacks a migration, has another in its place, or has a
+            new one without a name of its own. A renamed function cannot be told from a new one,
+            which would never run.
     """
     migrations: Sequence[StateMigration] = service.state_migrations
     applied = decode_identities(stored)
@@ -108,40 +104,21 @@ def pending_migrations(
             "a migration, append another that reverses it. If this code can use the migrated "
             "state, first deploy the migration with @backward_compatible"
         )
-    for position, identity in enumerate(applied[: len(listed)]):
-        if problem := _mismatch(position, applied, listed, is_deploy=is_deploy):
+    names = [identity.name for identity in listed]
+    for position, name in enumerate(names):
+        where = f"state_migrations[{position}]"
+        if position < len(applied) and name not in (applied[position].name, f"applied_{position}"):
             raise config_error(
-                f"service {service.name!r}: its state has had {identity.name} as state_migrations"
-                f"[{position}], but {problem}"
+                f"service {service.name!r}: its state has had {applied[position].name} as {where}, "
+                f"but this code has {name} there, which would never run: {_RULE}"
+            )
+        if position >= len(applied) and (name in names[:position] or not name.isidentifier()):
+            raise config_error(
+                f"service {service.name!r}: the new migration {where} needs a name of its own, "
+                f"because raytx remembers migrations by name, but it is called {name}: write it "
+                f"as a function with `def`, {_RULE}"
             )
     return migrations[len(applied) :]
-
-
-def _mismatch(
-    position: int, applied: Sequence[Identity], listed: Sequence[Identity], *, is_deploy: bool
-) -> str:
-    """Say why the code's migration at a position is not the one that was applied there, if so.
-
-    Digests are comparable only within one version of Python. A deploy that changes both Python and
-    the list may therefore miss a lambda or `partial` that was edited or moved.
-    """
-    before = applied[position]
-    now = listed[position]
-    rule = "keep the order and the names, and append new migrations at the end"
-    stand_in = f"applied_{position}"
-    if now.name not in (before.name, stand_in):
-        return f"this code has {now.name} there, which would never run: {rule}"
-    if before.compiler != now.compiler or before.whole == now.whole:
-        return ""
-    for other, identity in enumerate(listed):
-        if identity.whole == before.whole and identity not in applied[other : other + 1]:
-            return f"this code has moved it to [{other}], and has another migration there: {rule}"
-    if is_deploy and now.name != stand_in and before.essence != now.essence:
-        return (
-            f"this code has another {now.name} there, which would never run: {rule}. If it is the "
-            f"same migration, list it as `def {stand_in}(key, value)`, which may be edited"
-        )
-    return ""
 
 
 @contextmanager

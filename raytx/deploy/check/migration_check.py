@@ -35,7 +35,7 @@ WITH RECURSIVE related (key) AS (
 
 
 def applied_migrations(place: Place) -> dict[str, list[str]]:
-    """Return the labels of the migrations that each store has had, if it has had any."""
+    """Return the names of the migrations that each store has had, if it has had any."""
     manifest = place.manifest()
     if not manifest:
         return {}
@@ -43,7 +43,7 @@ def applied_migrations(place: Place) -> dict[str, list[str]]:
     for name in manifest.services:
         with closing(place.read_service(name)) as store:
             if applied := decode_identities(store.meta.get(STATE_MIGRATIONS)):
-                found[name] = [identity.label for identity in applied]
+                found[name] = [identity.name for identity in applied]
     return found
 
 
@@ -198,7 +198,7 @@ def _obstacles(
                 closing(place.read_service(service.name)) as store,
             ):
                 stored = store.meta.get(STATE_MIGRATIONS)
-                if pending := pending_migrations(service, stored, is_deploy=True):
+                if pending := pending_migrations(service, stored):
                     changes = pending_changes(service.name, store, log)
                     report = _occasionally(progress, f"trying the migrations of {service.name}")
                     check(_Trial(service, pending, store, changes, place.key_length_max, report))

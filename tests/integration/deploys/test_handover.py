@@ -183,7 +183,7 @@ def test_a_reload_waits_for_one_that_goes_on_after_an_interrupt(releases: Releas
 def test_an_entry_that_is_written_during_a_reload_cannot_break_its_migration(
     releases: Releases,
 ) -> None:
-    migration = "Counter.state_migrations = [lambda key, value: {key[2]: value}]"
+    migration = "def cut(key, value): return {key[2]: value}\nCounter.state_migrations = [cut]"
     releases.write(2, STOPS_AT_IMPORT + migration, ('key: str = "k"', "key: str"))
     one_way, _, *required = releases.raytx("reload", "--check")["warnings"]
     assert "cannot be taken back" in one_way

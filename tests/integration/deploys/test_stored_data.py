@@ -40,8 +40,11 @@ def late(key, value):
         raise config_error("a setting is missing")
     return {{key: value}}
 
+def add_one(key, value):
+    return {{key: value + 1}}
+
 Rooms.state_migrations = [late]
-Till.state_migrations = [to_cents, lambda key, value: {{key: value + 1}}]
+Till.state_migrations = [to_cents, add_one]
 """
 
 

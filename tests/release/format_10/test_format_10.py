@@ -54,6 +54,4 @@ def test_stored_migrations_keep_their_identities(data: Path) -> None:
     with closing(place_at(data).read_service("entries")) as store:
         stored = migration_identity.decode_identities(store.meta[STATE_MIGRATIONS])
     listed = migration_identity.identities_of(regatta.Entries.state_migrations)
-    # Only the digests of bytecode depend on the version of Python
-    assert [one.essence for one in stored[1:]] == [one.essence for one in listed[1:]]
-    assert stored == listed or stored[0].compiler != listed[0].compiler
+    assert stored == listed

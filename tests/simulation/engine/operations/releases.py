@@ -35,7 +35,8 @@ def with_flaw(first: App, later: App, flawed_service: str = "", flaw: str = "") 
         own = flaw if service.name == flawed_service else ""
         changed: Any = copy(service)
         changed.state_migrations = listed[:known] + [
-            _edited(migration, own) for migration in listed[known:]
+            _edited(migration, own, f"migration_{number}")
+            for number, migration in enumerate(listed[known:])
         ]
         services.append(changed)
     return replace(later, services=services)
@@ -45,20 +46,16 @@ def migrations_of(app: App, service: str) -> list[StateMigration]:
     return list(getattr(app.by_service[service], "state_migrations", ()))
 
 
-def _edited(migration: StateMigration, flaw: str) -> StateMigration:
-    """Add a flaw that is no part of the identity of the resulting migration.
+def _edited(migration: StateMigration, flaw: str, name: str) -> StateMigration:
+    """Add a flaw. A release that fixes it has a migration of the same name."""
 
-    The identity covers the values that a function captures, and the attributes of a callable
-    object. This object has none, so a release that fixes the flaw has the same migration.
-    """
+    def edited(key: str, value: Any) -> Mapping[str, Any]:
+        if _fails(flaw, f"{key} {value}"):
+            raise PlannedMigrationError(flaw)
+        return migration(key, value)
 
-    class Migration:
-        def __call__(self, key: str, value: Any) -> Mapping[str, Any]:
-            if _fails(flaw, f"{key} {value}"):
-                raise PlannedMigrationError(flaw)
-            return migration(key, value)
-
-    return Migration()
+    edited.__name__ = name
+    return edited
 
 
 def _runs_inside_service() -> bool:

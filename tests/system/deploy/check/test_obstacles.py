@@ -16,7 +16,10 @@ from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked
 from system.deploy.check.hostel_releases import APP, DEARER, RENAMED, WITH_FEE, Hostel
 from system.deploy.check.hostel_releases import hostel as hostel
 
-FAILING_MIGRATION = ('name = "till"', 'name = "till"\n    state_migrations = [lambda k, v: 1 / 0]')
+FAILING_MIGRATION = (
+    'name = "till"',
+    'name = "till"\n    def fail(k, v): 1 / 0\n    state_migrations = [fail]',
+)
 WRITES = ("        return Receipt.model", "        state['k'] = 1\n        return Receipt.model")
 
 
