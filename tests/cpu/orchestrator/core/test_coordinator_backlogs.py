@@ -114,7 +114,8 @@ def test_flows_that_have_slept_have_their_own_queue_at_the_provider() -> None:
     assert bench.calls("0")[0].backlog != bench.calls("new")[0].backlog
 
 
-def test_a_full_bulkhead_admits_a_few_ticks_of_another_flow() -> None:
+def test_a_full_bulkhead_admits_a_few_ticks_of_another_flow(monkeypatch) -> None:
+    monkeypatch.setattr("raytx.orchestrator.core.load.pacing.PACE_FIRST", 64)
     bench = Backlog(QUEUED)
     said = [
         bench.said(bench.submit(str(n), saga=saga, origin=Tick("nightly", bench.now_ms + n)))[1]

@@ -266,7 +266,8 @@ def test_a_stalled_log_neither_parks_a_flow_nor_repeats_its_stage() -> None:
     heal(bench)
 
 
-def test_parked_work_cannot_fill_the_shard() -> None:
+def test_parked_work_cannot_fill_the_shard(monkeypatch) -> None:
+    monkeypatch.setattr("raytx.orchestrator.core.load.pacing.PACE_FIRST", 64)
     bench = FlowBench(flow_of(broken), open_max=8)
     bench.other_flows = [as_flow(name="other")]
     bench.restart()
