@@ -7,7 +7,8 @@ from collections import defaultdict, deque
 
 from raytx.orchestrator.wire.statuses import RecentDecision
 
-# Bucket bounds, used for both milliseconds and sizes.
+# Bucket bounds, used for both milliseconds and sizes. A percentile may lie anywhere in its bucket,
+# so the bounds stay close together up to an hour.
 BOUNDS = (
     1,
     2,
@@ -31,11 +32,24 @@ BOUNDS = (
     2_000,
     3_000,
     5_000,
+    7_000,
     10_000,
+    15_000,
     20_000,
     30_000,
+    45_000,
     60_000,
+    90_000,
+    120_000,
+    180_000,
+    240_000,
     300_000,
+    450_000,
+    600_000,
+    900_000,
+    1_200_000,
+    1_800_000,
+    2_400_000,
     3_600_000,
 )
 BOUNDS_OF_COMMITS_MS = (
