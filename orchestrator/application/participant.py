@@ -52,6 +52,7 @@ class LedgerRow(msgspec.Struct, frozen=True):
         finished_ms: when its state last changed, in Unix ms, or 0.
         payloads: the request and result as they are stored. This is set only if their models
             cannot be rebuilt from plain data.
+        is_unanswered: whether the step went from ASKED to ROLLED_BACK without ever having a result.
     """
 
     transaction: str
@@ -66,6 +67,7 @@ class LedgerRow(msgspec.Struct, frozen=True):
     prepared_ms: int
     finished_ms: int
     payloads: Payloads | None = None
+    is_unanswered: bool = False
 
 
 class StepState(msgspec.Struct, frozen=True, gc=False):

@@ -255,6 +255,8 @@ def _locked_step(lock: LockRow) -> LockedStep:
 
 
 def _plain_row(row: Row) -> LedgerRow:
+    # Even the result None takes a byte, and a tombstone has no fingerprint.
+    lacks_result = bool(row.fingerprint) and not row.result
     return LedgerRow(
         transaction=row.transaction,
         step=row.step,
@@ -270,6 +272,7 @@ def _plain_row(row: Row) -> LedgerRow:
         payloads=Payloads(row.request, row.result)
         if has_notes(row.request) or has_notes(row.result)
         else None,
+        is_unanswered=row.state == RowState.ROLLED_BACK and lacks_result,
     )
 
 

@@ -150,21 +150,19 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
             TrackPhase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms
         )
     if could_start and _has_prepare_end(step, view):
-        voted_ms = 0 if step.state == "ASKED" or step.is_tombstone else step.prepared_ms
+        voted_ms = step.prepared_ms if step.has_vote else 0
         yield _span(
             TrackPhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
         )
     if view.has_committed(step.step, "do"):
         yield from _subflow_spans(step, view, now_ms)
-    elif step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and (
-        step.prepared_ms or step.is_tombstone
-    ):
+    elif step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and step.prepared_ms:
         # A flow rolls back an abandoned step without waiting for the transaction's decision.
         is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
             until_ms = step.finished_ms if is_early else view.decided_ms
             yield _span(TrackPhase.HELD, step.prepared_ms, until_ms, cut_ms=0, now_ms=now_ms)
-        if view.decided_ms and not is_early:
+        if view.decided_ms and not (is_early or step.resolved_by or step.is_tombstone):
             phase = (
                 TrackPhase.COMMIT
                 if view.decision == "COMMIT" and not step.abandoned
@@ -207,7 +205,7 @@ def _perform_spans(
 
 
 def _voted_yes(step: StepView) -> bool:
-    return step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and not step.is_tombstone
+    return step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and step.has_vote
 
 
 def _span(phase: TrackPhase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:

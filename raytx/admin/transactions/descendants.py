@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from raytx.admin.number_text import plural
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import as_written
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 
 # The search reads no further children once it has found this many, or has read this many batches
 # of parents. Each generation of a chain takes a batch.
@@ -85,6 +86,8 @@ class Descendants(msgspec.Struct, frozen=True):
     def describe(self) -> str:
         counts = f"{self.open:,} open, {self.parked:,} parked, {self.aborted:,} aborted"
         first = "the first " if self.continues_at else ""
+        if any(one.saga == BATCH_FLOW for one in self.listed):
+            counts += "; a batch counts as one"
         return f"{first}{plural(self.count, 'descendant')}: {counts}"
 
     def rows(self) -> Iterator[tuple[ChildView, int]]:

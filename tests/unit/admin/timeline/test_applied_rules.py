@@ -1,6 +1,7 @@
 """The rules that the running shards report appear in `raytx show` and the console."""
 
 import pytest
+from msgspec.structs import replace
 
 from raytx.admin.timeline.history import timeline, with_live_state
 from raytx.admin.timeline.rule_texts import EXPLANATIONS
@@ -53,6 +54,11 @@ def test_the_rule_of_a_waiting_order(directory, fields, expected):
     found = with_live_state(timeline(directory.path, App([], []), ORDER), [status(**fields)])
     shown = [applied.describe().partition(".")[0] for applied in found.rules]
     assert shown == [f"is waiting by the rule {rule}" for rule in expected]
+
+
+def test_an_older_status_does_not_make_an_ended_order_fail(directory):
+    ended = replace(timeline(directory.path, App([], []), ORDER), ended_ms=1)
+    assert with_live_state(ended, [status(failing=[FAILING])]).failing == []
 
 
 def test_the_console_explains_the_rule(directory):

@@ -77,7 +77,7 @@ def test_the_waterfall_shows_an_abort_with_a_refusal_a_rollback_and_a_tombstone(
     ) == {
         "hold": [("PREPARE", 0, 30)],
         "pay": [("PREPARE", 0, 10), ("HELD", 10, 40), ("ROLLBACK", 40, 50)],
-        "ship": [("WAIT", 0, 10), ("ROLLBACK", 40, 55)],
+        "ship": [("WAIT", 0, 10)],
         "tell": [],
     }
 
