@@ -83,7 +83,10 @@ def test_a_client_and_an_operator_see_the_progress_and_cancel_the_rest(office):
         shown = office.run(f"raytx show {key}")
         assert re.search(r"batch report: 4 of renew, then report \[#+\.+\] 50%", shown)
         assert "2 open, 1 committed, 1 aborted (1 DECLINED) open: renew/slow, renew/slower" in shown
-        assert "count" not in shown
+        assert "count" not in shown.replace("a batch counts as one", "")
+        assert ("a batch counts as one" in shown) == (key == "night")
+        assert not re.search("deadline|woken", shown)
+        assert "begun" in shown
     assert json.loads(office.run("raytx show report --json"))["batches"][0]["open"] == 2
     assert "cancelled 2 of 2 open children" in office.run("raytx cancel --batch report")
     assert office.result() == (1, {"DECLINED": 1, "E_CANCELLED": 2})
