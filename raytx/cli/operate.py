@@ -230,7 +230,8 @@ def pause(
 ) -> None:
     """Reject new transactions of a flow, or those that need a service, until `raytx resume`.
 
-    Open transactions continue, but nothing new is prepared or performed at a paused service.
+    Nothing new is prepared or performed at a paused service, so open transactions that need it
+    wait. The open transactions of a paused flow continue.
 
     Example: raytx pause --service payment --reason "the bank is being migrated"
     """
@@ -399,6 +400,8 @@ def _set_paused(
     result = {"saga": saga, "service": service, "paused": paused, "changed": changed}
     new, old = ("is paused", "was already paused") if paused else ("is resumed", "was not paused")
     print_result(result, f"{_target(saga, service)} {new if changed else old}", as_json=as_json)
+    if paused and service and not as_json:
+        print_note("open transactions that need it wait, and abort if their deadline passes")
 
 
 def selection_of(ids: list[str] | None, filters: Filters, limit: int) -> Selection:

@@ -55,6 +55,7 @@ class Observed:
     free_bytes: int | None = None
     unauthenticated: str = ""
     paused: Sequence[str] = ()
+    paused_services: Sequence[str] = ()
     pins: Sequence[Pin] = ()
     losses: Sequence[Loss] = ()
     # The times of the losses that operators have closed.
@@ -116,6 +117,7 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
         free_bytes=shutil.disk_usage(place.path).free,
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],
+        paused_services=[pause.service for pause in pauses.paused if pause.service],
         pins=pauses.pins,
         losses=losses,
         closed_losses=pauses.closed_losses,

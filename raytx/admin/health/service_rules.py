@@ -22,6 +22,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import GIVE_SDK_TIMEOUT, THREAD_POOL, USE_PLAIN_HANDLERS
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import total
+from raytx.orchestrator.values.shell_words import shell_word
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.orchestrator.wire.statuses import BreakerReport
 
@@ -39,6 +40,9 @@ def breakers(observed: Observed) -> Iterator[Advice]:
             if report.state != "closed" and service != OWN_SERVICE:
                 reports_of[service].append(report)
     for service, reports in sorted(reports_of.items()):
+        if service in observed.paused_services:
+            yield _not_tried(service, reports[0])
+            continue
         since_ms = min(report.since_ms for report in reports)
         since_s = max((observed.now_ms - since_ms) // 1_000, 0)
         effect = "steps that need it wait, including after-commit steps"
@@ -54,6 +58,18 @@ def breakers(observed: Observed) -> Iterator[Advice]:
             disrupts=[service_part(service)],
             depends_on=[STORAGE, database_part(service), service_part(service)],
         )
+
+
+def _not_tried(service: str, report: BreakerReport) -> Advice:
+    """A pause also stops the calls that would show that the service has recovered."""
+    what = f"{service} is paused, so it is not being tried"
+    return warning(
+        f"{what}; it was failing before ({report.last_error})",
+        f"it may have recovered: `raytx resume --service {shell_word(service)}` tries it again",
+        brief=f"steps that need {service} wait",
+        as_cause=what,
+        disrupts=[service_part(service)],
+    )
 
 
 def thread_queues(observed: Observed) -> Iterator[Advice]:
