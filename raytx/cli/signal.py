@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 
 from raytx.admin.deployed import open_log
+from raytx.admin.transactions.repeated_events import describe_repeat, earlier_event
 from raytx.cli.operate import Who, default_operator
 from raytx.cli.options import (
     DATA_DEFAULT,
@@ -41,9 +42,9 @@ def signal(
 ) -> None:
     """Send an event to a flow, such as an approval.
 
-    Only the first event with a given name and item counts, but sending the same event again
-    succeeds. The command returns once the event is durable. Use `raytx watch ID` to see how the
-    flow reacts.
+    Only the first event with a given name and item counts. Sending the same event again succeeds,
+    and is reported as a repeat. The command returns once the event is durable. Use `raytx watch ID`
+    to see how the flow reacts.
 
     Example: raytx signal order-17 approval '{"approved": true}'
     """
@@ -64,11 +65,12 @@ def signal(
             timeout_s=timeout,
         ).answer()
     which = f"{event} for item {item!r}" if item else event
-    print_result(
-        {"transaction": accepted, "event": event, "item": item},
-        f"transaction {accepted} has accepted the event {which}",
-        as_json=as_json,
-    )
+    text = f"transaction {accepted} has accepted the event {which}"
+    plain: dict[str, object] = {"transaction": accepted, "event": event, "item": item}
+    if stored and (first := earlier_event(stored, event, item)):
+        text = f"the event {which} {describe_repeat(first)}; to send another, use a new --item"
+        plain["is_repeat"] = True
+    print_result(plain, text, as_json=as_json)
 
 
 def _find(place: Place, text: str) -> StoredTransaction | None:
