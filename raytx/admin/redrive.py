@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raytx.admin.action_results import ActionResult, ActionStatus, Selected
 from raytx.admin.data.forget import Progress, all_matches
 from raytx.admin.deployed import open_log
+from raytx.admin.transactions.listed import redriven_attempts
 from raytx.client.client import Client
 from raytx.client.handle import Handle
 from raytx.orchestrator.core.policy.redrive_rules import (
@@ -82,6 +83,21 @@ def newest_matches(log: LogReader, query: TransactionQuery) -> list[Selected]:
             if bound.get(match.key) == match.transaction and PARENT_LABEL not in match.labels
         ]
     return found[::-1]
+
+
+def redriven_after(log: LogReader, query: TransactionQuery, act_number: int) -> list[RedriveResult]:
+    """Return the matches that a later action has redriven, and that the query no longer selects."""
+    matches = all_matches(log, replace(query, state=query.state or "aborted", limit=LIMIT_MAX))
+    found = []
+    while page := list(islice(matches, BATCH)):
+        attempts = redriven_attempts(log, page)
+        for match in page:
+            acts = log.acts(match.transaction, limit=-1) if match.transaction in attempts else []
+            if successor([stored.act for stored in acts if stored.number > act_number]):
+                selected = Selected(match.transaction, match.saga, match.state)
+                result = _result(selected, ActionStatus.DONE, code="", message=ALREADY_REDRIVEN)
+                found.append(replace(result, redriven_as=attempts[match.transaction]))
+    return found
 
 
 def uncancelled_aborts(log: LogReader, query: TransactionQuery) -> list[str]:
@@ -228,7 +244,8 @@ class RedriveRun:
         return self._done(match, "" if self._dry_run else outcome.transaction, outcome.message)
 
     def _done(self, match: Selected, attempt: str, message: str) -> RedriveResult:
-        done = ActionStatus.DRY_RUN if self._dry_run else ActionStatus.DONE
+        is_plan = self._dry_run and message != ALREADY_REDRIVEN
+        done = ActionStatus.DRY_RUN if is_plan else ActionStatus.DONE
         return replace(_result(match, done, code="", message=message), redriven_as=attempt)
 
 
