@@ -7,16 +7,16 @@ allows it. The shard checks the state again when the action arrives.
 import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from raytx.console.forms import describe_error, operator_of, reason_of
 from raytx.console.pages import Site
 from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
-from raytx.console.security import NAME_DEFAULT, RequestRefused, checked_name
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, invalid_input
+from raytx.console.security import RequestRefused
+from raytx.orchestrator.errors import ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.values.json_documents import parse_json
 from raytx.orchestrator.wire.batches import BATCH_FLOW
@@ -24,7 +24,6 @@ from raytx.orchestrator.wire.ids import is_id
 
 # The maximum number of transactions in one action.
 TRANSACTIONS_MAX = 500
-REASON_LENGTH_MAX = 500
 NAME_LENGTH_MAX = 128
 RESULTS_MAX = 100
 # A longer number is not parsed, because `int` raises an error for thousands of digits.
@@ -89,18 +88,12 @@ class ConsoleAction(NamedTuple):
 
 
 class ActionReport(NamedTuple):
-    """The value or the error that an action returned.
-
-    A `definite` error means that nothing was changed.
-    """
+    """The value that an action returned."""
 
     action: ConsoleAction
     who: str
     reason: str
     value: Any
-    error: str = ""
-    code: str = ""
-    definite: bool = True
 
     @property
     def transactions(self) -> list[dict[str, Any]]:
@@ -109,7 +102,7 @@ class ActionReport(NamedTuple):
 
 
 class ActionPages:
-    """The pages for operator actions, and for the login that supplies the operator's name."""
+    """The pages for operator actions."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
@@ -120,38 +113,37 @@ class ActionPages:
         query = request.query_params
         name = query.get("act", "")
         ids = query.getlist("id")
-        more = False
-        if name in BULK_ACTIONS and not ids and query.get("matching"):
-            found = self._site.queries.matching(
-                name, action_filters_of(query), TRANSACTIONS_MAX + 1
-            )
-            more = len(found) > TRANSACTIONS_MAX
-            ids = found[:TRANSACTIONS_MAX]
-        return self._confirmation(request, _action_of(query, ids), more=more)
+        if not ids and "ticked" in query:
+            return RedirectResponse("/parked?ticked=none", 303)
+        if name not in BULK_ACTIONS or ids or not query.get("matching"):
+            return self._confirmation(request, _action_of(query, ids))
+        filters = action_filters_of(query)
+        found = self._site.queries.matching(name, filters, TRANSACTIONS_MAX + 1)
+        action = ConsoleAction(name, tuple(found[:TRANSACTIONS_MAX]))
+        omits = name == "cancel" and self._site.queries.omits_sleepers(filters)
+        sleepers = filters._replace(sleeping="yes").address(after="") if omits else ""
+        return self._confirmation(
+            request, action, more=len(found) > TRANSACTIONS_MAX, omitted=sleepers
+        )
+
+    def ask_again(self, request: Request, problem: str, status: int) -> Response:
+        form: QueryParams = request.state.form
+        action = _action_of(form, form.getlist("id"))
+        return self._confirmation(request, action, problem=problem, status=status)
 
     def act(self, request: Request) -> Response:
         """Run an action and redirect to its result, so that a reload does not repeat the action."""
         form: QueryParams = request.state.form
         action = _action_of(form, form.getlist("id"))
-        reason = " ".join(form.get("reason", "").split())
-        if not reason or len(reason) > REASON_LENGTH_MAX or not reason.isprintable():
-            problem = f"Enter a reason of 1 to {REASON_LENGTH_MAX} printable characters."
-            return self._confirmation(request, action, reason=reason, problem=problem)
-        who = request.state.user or NAME_DEFAULT
         try:
+            who = operator_of(request)
+            reason = reason_of(request)
+            _refuse_contradiction(action, form)
             value = self._site.connection.request(action.name, action.arguments(who, reason))
-            result = ActionReport(action, who, reason, value)
         except RaytxError as error:
-            definite = not isinstance(error, IndefiniteError)
-            result = ActionReport(
-                action,
-                who,
-                reason,
-                value=None,
-                error=error.message,
-                code=error.code,
-                definite=definite,
-            )
+            status = 400 if error.code == ErrorCode.INVALID_INPUT else 409
+            return self.ask_again(request, describe_error(error), status)
+        result = ActionReport(action, who, reason, value)
         number = next(self._numbers)
         self._results[number] = result
         self._results.pop(number - RESULTS_MAX, None)
@@ -165,39 +157,19 @@ class ActionPages:
             raise RequestRefused(
                 404, "This result has expired.", "The Actions page lists every action."
             )
-        return self._site.render(request, "result.html", 409 if found.error else 200, result=found)
-
-    def login_page(self, request: Request, problem: str = "", status: int = 200) -> Response:
-        target = _local_path(request.query_params.get("next", "/"))
-        return self._site.render(request, "login.html", status, problem=problem, next=target)
-
-    def login(self, request: Request) -> Response:
-        form = request.state.form
-        token = self._site.access.token
-        try:
-            name = checked_name(form.get("who", ""))
-        except DefiniteError as error:
-            return self.login_page(request, error.message, 400)
-        is_new = not request.state.user
-        if token is not None and is_new and not token.matches(form.get("token", "")):
-            problem = "Wrong token. Open the link that the server has printed, or copy the token."
-            return self.login_page(request, problem, 403)
-        request.state.guard.start_session(request, name)
-        return RedirectResponse(_local_path(form.get("next", "")), 303)
-
-    def logout(self, request: Request) -> Response:
-        request.state.guard.start_session(request, "")
-        return RedirectResponse("/" if self._site.access.token is None else "/login", 303)
+        return self._site.render(request, "result.html", result=found)
 
     def _confirmation(
         self,
         request: Request,
         action: ConsoleAction,
         *,
-        reason: str = "",
         problem: str = "",
+        status: int = 200,
         more: bool = False,
+        omitted: str = "",
     ) -> Response:
+        """`omitted` is the query string for the sleeping flows that the selection leaves out."""
         known = self._site.queries.summaries(action.transactions)
         possible = [
             transaction
@@ -207,15 +179,15 @@ class ActionPages:
         return self._site.render(
             request,
             "confirm.html",
-            400 if problem else 200,
+            status,
             action=action,
-            reason=reason,
             problem=problem,
             more=more,
+            omitted=omitted,
             known=known,
             possible=possible,
-            reason_max=REASON_LENGTH_MAX,
             transactions_max=TRANSACTIONS_MAX,
+            batch_flow=BATCH_FLOW,
         )
 
 
@@ -264,18 +236,11 @@ def _action_on(
 def _served(fields: QueryParams) -> tuple[str, ...] | None:
     """Return the served steps: () if the form confirms none, and None if it does not say."""
     steps = tuple(fields.get("served", "").replace(",", " ").split())
-    if steps and fields.get("not_served"):
-        raise invalid_input("served: either name the served steps, or confirm that there are none")
     if steps:
         return steps
     return () if fields.get("not_served") else None
 
 
-def _local_path(target: str) -> str:
-    """Return the page to open after login, which is never on another site."""
-    is_local = (
-        target.startswith("/")
-        and not target.startswith(("//", "/\\", "/login"))
-        and target.isprintable()
-    )
-    return quote(target, safe="/?=&%+:.,-_~") if is_local else "/"
+def _refuse_contradiction(action: ConsoleAction, fields: QueryParams) -> None:
+    if action.served and fields.get("not_served"):
+        raise invalid_input("served: either name the served steps, or confirm that there are none")

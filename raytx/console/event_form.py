@@ -15,9 +15,11 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from raytx.admin.timeline.history import timeline
+from raytx.admin.transactions.repeated_events import describe_repeat, earlier_event
 from raytx.client.spelling import typo_in_event
+from raytx.console.forms import operator_of
 from raytx.console.pages import Site
-from raytx.console.security import NAME_DEFAULT, RequestRefused
+from raytx.console.security import RequestRefused
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -31,7 +33,6 @@ from raytx.orchestrator.values.boxes import Box, boxed
 from raytx.orchestrator.values.codec import describe
 from raytx.orchestrator.values.json_documents import read_document, read_model
 from raytx.orchestrator.values.redaction import is_secret_name, redact
-from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction
 
 Schema = Mapping[str, Any]
@@ -88,8 +89,20 @@ class Field(NamedTuple):
 
 def event_page(site: Site, request: Request) -> Response:
     """Show the form, or send the event and redirect so that a reload does not resend it."""
-    stored = site.queries.stored(request.path_params["transaction"])
-    event = _event_of(site, stored, request.path_params["event"])
+    return event_form(site, request, **request.path_params)
+
+
+def event_form(
+    site: Site, request: Request, transaction: str, event: str, problem: str = ""
+) -> Response:
+    """With a `problem`, the form is shown as it was typed, and nothing is sent."""
+    stored = site.queries.stored(transaction)
+    return _form(site, request, stored, _event_of(site, stored, event), problem)
+
+
+def _form(
+    site: Site, request: Request, stored: StoredTransaction, event: Event[Any], problem: str
+) -> Response:
     records = stored.flow
     assert records is not None
     is_sent = request.method == "POST"
@@ -100,8 +113,17 @@ def event_page(site: Site, request: Request) -> Response:
     fields = _inputs(event, schema)
     status = 200
     errors = dict[str, str]()
-    if is_sent:
-        status, errors = _send(site, request, event, fields, wait)
+    if problem:
+        status = 403
+        errors[WHOLE] = problem
+    elif is_sent:
+        item = wait.item if wait and not wait.any_of else request.state.form.get("item", "")
+        status, errors = _send(site, request, event, fields, item)
+        if not errors and (first := earlier_event(stored, event.name, item)):
+            status = 409
+            errors[WHOLE] = f"This event {describe_repeat(first)}."
+            if not wait or wait.any_of:
+                errors[WHOLE] += " To send another event, enter a new item."
         if not errors:
             return RedirectResponse(f"/transactions/{stored.begun.transaction}", 303)
     return site.render(
@@ -114,7 +136,6 @@ def event_page(site: Site, request: Request) -> Response:
         wait=wait,
         fields=fields,
         prefix=PREFIX,
-        typed=values,
         errors=errors,
         schema=schema,
         skeleton=json.dumps(_skeleton(schema, schema, _SKELETON_LEVELS), indent=2),
@@ -178,11 +199,7 @@ def _stage_of(records: FlowRecords, event: Event[Any], sent: str | None) -> int 
 
 
 def _send(
-    site: Site,
-    request: Request,
-    event: Event[Any],
-    fields: list[Field] | None,
-    wait: FlowWait | None,
+    site: Site, request: Request, event: Event[Any], fields: list[Field] | None, item: str
 ) -> tuple[int, dict[str, str]]:
     """Send the event; return the HTTP status and any errors by field."""
     form = request.state.form
@@ -197,9 +214,8 @@ def _send(
     except Exception as error:  # noqa: BLE001 - invalid JSON, or anything from a user's validator
         problem = getattr(error, "message", None) or str(error) or repr(error)
         return 400, {WHOLE: redact(clipped(problem))}
-    item = wait.item if wait and not wait.any_of else form.get("item", "")
-    who = request.state.user or NAME_DEFAULT
     try:
+        who = operator_of(request)
         site.connection.signal(request.path_params["transaction"], event, body, item, who)
     except IndefiniteError as error:
         advice = "The event may have been stored. It is safe to send the same values again."

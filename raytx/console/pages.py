@@ -24,7 +24,7 @@ from raytx.admin.health.observation import Observed
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
 from raytx.admin.timeline.history import timeline, tracebacks_of, with_live_state
-from raytx.admin.timeline.wording import for_people
+from raytx.admin.timeline.wording import for_people, remark_on
 from raytx.admin.transactions.folding import order_of
 from raytx.admin.transactions.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.console.charts import picture, plots
@@ -35,12 +35,20 @@ from raytx.console.connection import (
     ConsoleConnection,
 )
 from raytx.console.failures import fresh_bugs, raised_in
-from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
+from raytx.console.forms import REASON_LENGTH_MAX
+from raytx.console.queries import (
+    BULK_ACTIONS,
+    LIMIT_MAX,
+    TEXT_LENGTH_MAX,
+    Queries,
+    filters_as_typed,
+    filters_of,
+)
 from raytx.console.search import matches
 from raytx.console.security import NAME_DEFAULT, Access
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.remedies import RunMode
-from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.event_log import failed_attempts, iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
@@ -83,6 +91,13 @@ _RULES_WHILE_DOWN = frozenset(
 )
 _NUMBERS = re.compile(r"\d+")
 WAITERS_MAX = 50
+# How the title of every page begins.
+_TITLE_WARNINGS = {
+    ConnectionState.DOWN: "Down · ",
+    ConnectionState.STARTING: "Starting · ",
+    ConnectionState.LOST: "Unreachable · ",
+}
+_SILENT = ConnectionStatus(ConnectionState.LOST, since_ms=0, reason="it does not answer")
 
 
 class Site:
@@ -95,8 +110,21 @@ class Site:
         self.first_seen = FirstSeen()
 
     @property
+    def status(self) -> ConnectionStatus:
+        """The connection's status. A frozen deployment stays attached, but counts as lost."""
+        status = self.connection.status
+        if status.state is not ConnectionState.ATTACHED:
+            return status
+        sample = self.connection.latest()
+        if sample is None:
+            is_silent = self.now_ms() - status.since_ms >= SAMPLE_AGE_MS_MAX
+        else:
+            is_silent = {actor.state for actor in sample.statuses} == {"unreachable"}
+        return _SILENT if is_silent else status
+
+    @property
     def can_act(self) -> bool:
-        return self.connection.status.state is ConnectionState.ATTACHED
+        return self.status.state is ConnectionState.ATTACHED
 
     @property
     def statuses(self) -> list[ActorStatus]:
@@ -117,6 +145,7 @@ class Site:
         now_ms = self.now_ms()
         zone_name = self.zone_name(request)
         zone = zone_of(zone_name)
+        status = self.status
         values = {
             "path": request.url.path,
             "user": request.state.user or NAME_DEFAULT,
@@ -125,7 +154,12 @@ class Site:
             "may_read": self.access.may_read(request),
             "form_token": request.state.form_token,
             "data": self.queries.place.data,
-            "connection": self.connection.status,
+            "connection": status,
+            "connection_warning": _TITLE_WARNINGS.get(status.state, ""),
+            "typed": request.state.form,
+            "reason_max": REASON_LENGTH_MAX,
+            "here": _address_of(request),
+            "searched": request.query_params.get("text", ""),
             "can_act": self.can_act,
             "now_ms": now_ms,
             "zone_name": zone_name,
@@ -138,12 +172,22 @@ class Site:
         return HTMLResponse(_templates().get_template(template).render(values), status_code)
 
 
+def _address_of(request: Request) -> str:
+    """Return the address at which this page can be opened again, or else that of the overview."""
+    return f"{request.url.path}?{request.url.query}".rstrip("?") if request.method == "GET" else "/"
+
+
+def connection_state(site: Site, request: Request) -> Response:
+    """Serve the header's indicator to the pages that have no live part."""
+    return site.render(request, "connection.html")
+
+
 def overview(site: Site, request: Request) -> Response:
     statuses = site.statuses
     window = site.connection.window()
     observed = site.queries.observed(statuses)
     since_start = MetricsWindow.between([], statuses)
-    found = alerts_of(site.connection.status, observed, site.queries.place.data)
+    found = alerts_of(site.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
     failures = [] if observed.unreadable else site.queries.failures()
     headline = _headline(alerts)
@@ -195,17 +239,40 @@ def search(site: Site, request: Request) -> Response:
 
 
 def transactions(site: Site, request: Request) -> Response:
+    try:
+        return _matching_transactions(site, request)
+    except DefiniteError as error:
+        if error.code != ErrorCode.INVALID_INPUT:
+            raise
+        filters = filters_as_typed(request.query_params)
+        return site.render(
+            request,
+            "transactions.html",
+            400,
+            problem=redact(error.message),
+            filters=filters,
+            filter_zone=filters.zone or site.zone_name(request),
+            states=STATES,
+            deployed=site.queries.deployed(),
+        )
+
+
+def _matching_transactions(site: Site, request: Request) -> Response:
     filters = filters_of(request.query_params)
     query = site.queries.with_known_names(filters.query(limit=filters.limit + 1))
     filters = filters._replace(
         flow=query.flow or "", service=query.service or "", code=query.code or ""
     )
     found = site.queries.orders(query)
+    redriven = site.queries.redriven(found)
     with open_log(site.queries.place) as log:
         hint = "" if found else unknown_code_hint(filters.code, log)
     possible = BULK_ACTIONS if site.can_act and filters.restrict else {}
     offered = [name for name in possible if site.queries.matching(name, filters, limit=1)]
-    if possible and any(summary.state == "aborted" for summary in found):
+    if possible and "cancel" not in offered and site.queries.omits_sleepers(filters):
+        offered.append("cancel")
+    aborted = {summary.transaction for summary in found if summary.state == "aborted"}
+    if possible and (aborted - redriven.keys() or (aborted and len(found) > filters.limit)):
         offered.append("redrive")
     has_times = bool(filters.since or filters.until)
     return site.render(
@@ -217,7 +284,8 @@ def transactions(site: Site, request: Request) -> Response:
         filter_zone=(filters.zone or "UTC") if has_times else site.zone_name(request),
         found=found[: filters.limit],
         values=site.queries.values(found[: filters.limit]),
-        redriven=site.queries.redriven(found[: filters.limit]),
+        problem="",
+        redriven=redriven,
         children=site.queries.children(found[: filters.limit]),
         more=len(found) > filters.limit,
         states=STATES,
@@ -264,7 +332,14 @@ def parked(site: Site, request: Request) -> Response:
     listed = sorted(found[:LIMIT_MAX], key=_place_below_order, reverse=True)
     steps = [(summary, step) for summary in listed for step in summary.parked_steps]
     more = len(found) > LIMIT_MAX
-    return site.render(request, "parked.html", found=steps, more=more, shown=LIMIT_MAX)
+    return site.render(
+        request,
+        "parked.html",
+        found=steps,
+        more=more,
+        shown=LIMIT_MAX,
+        lacks_ticks="ticked" in request.query_params,
+    )
 
 
 def _place_below_order(one: TransactionSummary) -> tuple[str, bool]:
@@ -316,6 +391,7 @@ def operator_actions(site: Site, request: Request) -> Response:
 
 ROUTES: dict[str, Callable[[Site, Request], Response]] = {
     "/": overview,
+    "/connection": connection_state,
     "/search": search,
     "/transactions": transactions,
     "/transactions/{transaction}": transaction,
@@ -521,5 +597,6 @@ def _templates() -> Environment:
     )
     templates.filters.update(redact=redact, as_written=as_written, code_marked=code_marked)
     templates.filters.update(aborted_remedy=aborted_remedy_of, parked_remedy=parked_remedy_of)
+    templates.filters.update(remark=remark_on)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted, order=order_of)
     return templates

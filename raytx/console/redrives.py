@@ -1,6 +1,7 @@
 """The pages of a redrive: a dry run that asks for confirmation, and the result."""
 
 import itertools
+import re
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -12,15 +13,16 @@ from starlette.responses import RedirectResponse, Response
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.operator import Selection
 from raytx.admin.redrive import READERS_WARNING, RedriveResult, ResultGroup, grouped
+from raytx.console.forms import describe_error, operator_of, reason_of
 from raytx.console.pages import Site
 from raytx.console.queries import Filters, action_filters_of
 from raytx.console.security import NAME_DEFAULT, RequestRefused
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS, check_include
-from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.errors import ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.wire.ids import ID_LENGTH, is_id
 
-REASON_LENGTH_MAX: Final = 500
 RESULTS_MAX: Final = 100
+_ACT_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 
 
 class RedriveForm(NamedTuple):
@@ -60,14 +62,21 @@ class RedrivePages:
     def ask(self, request: Request) -> Response:
         return self._confirmation(request, RedriveForm.read(request.query_params))
 
+    def ask_again(self, request: Request, problem: str, status: int) -> Response:
+        form = RedriveForm.read(request.state.form)
+        return self._confirmation(request, form, problem=problem, status=status)
+
     def act(self, request: Request) -> Response:
         """Redrive, and redirect to the result, so that a reload does not repeat the action."""
         form = RedriveForm.read(request.state.form)
-        reason = " ".join(request.state.form.get("reason", "").split())
-        if not reason or len(reason) > REASON_LENGTH_MAX or not reason.isprintable():
-            problem = f"Enter a reason of 1 to {REASON_LENGTH_MAX} printable characters."
-            return self._confirmation(request, form, reason=reason, problem=problem)
-        groups = grouped(self._redrive(request, form, reason=reason))
+        if "check" in request.state.form:
+            return self._check_again(request)
+        try:
+            results = self._redrive(form, who=operator_of(request), reason=reason_of(request))
+        except RaytxError as error:
+            status = 400 if error.code == ErrorCode.INVALID_INPUT else 409
+            return self.ask_again(request, describe_error(error), status)
+        groups = grouped([*results, *self._redriven_meanwhile(request, form, results)])
         number = next(self._numbers)
         self._results[str(number)] = groups
         self._results.pop(str(number - RESULTS_MAX), None)
@@ -80,22 +89,50 @@ class RedrivePages:
             )
         return self._render(request, 200, groups, ActionStatus.DONE, form=None, problem="")
 
+    def _check_again(self, request: Request) -> Response:
+        """Repeat the dry run with the ticked cautions, and keep the reason."""
+        dropped = ("include", "after", "seen_act")
+        typed = request.state.form.multi_items()
+        kept = [(name, value) for name, value in typed if name not in dropped]
+        wanted = [("include", value) for name, value in typed if name == "wanted"]
+        request.state.form = QueryParams([*kept, *wanted])
+        return self._confirmation(request, RedriveForm.read(request.state.form))
+
+    def _redriven_meanwhile(
+        self, request: Request, form: RedriveForm, results: list[RedriveResult]
+    ) -> list[RedriveResult]:
+        """Find what a first click, or a colleague, has redriven since the form was shown."""
+        seen = request.state.form.get("seen_act", "")
+        if form.filters is None or not _ACT_NUMBER.fullmatch(seen):
+            return []
+        known = {result.transaction for result in results}
+        found = self._site.queries.redriven_after(form.filters, int(seen))
+        return [result for result in found if result.transaction not in known]
+
     def _confirmation(
-        self, request: Request, form: RedriveForm, *, reason: str = "", problem: str = ""
+        self, request: Request, form: RedriveForm, *, problem: str = "", status: int = 200
     ) -> Response:
-        planned = self._redrive(request, form, dry_run=True) if self._site.can_act else []
-        # The confirmation must not cover transactions that begin after it was shown.
+        typed = request.state.form
+        seen_act = typed.get("seen_act") or self._site.queries.newest_act()
+        planned = []
+        try:
+            if self._site.can_act:
+                planned = self._redrive(form, who=request.state.user or NAME_DEFAULT, dry_run=True)
+        except RaytxError:
+            # An error page would lose what the operator has typed.
+            if not typed:
+                raise
+        # The confirmation must not cover transactions that begin after it was first shown.
         newest = max((result.transaction for result in planned), default="0")
         return self._render(
             request,
-            400 if problem else 200,
+            status,
             grouped(planned),
             ActionStatus.DRY_RUN,
             form=form,
-            before=f"{int(newest, 16) + 1:0{ID_LENGTH}x}",
-            reason=reason,
+            before=typed.get("after") or f"{int(newest, 16) + 1:0{ID_LENGTH}x}",
+            seen_act=seen_act,
             problem=problem,
-            reason_max=REASON_LENGTH_MAX,
             cautions=CAUTIONS,
             warning=READERS_WARNING,
         )
@@ -112,9 +149,8 @@ class RedrivePages:
         counts = {"allowed": allowed, "total": sum(group.size for group in groups)}
         return self._site.render(request, "redrive.html", status, groups=groups, **counts, **values)
 
-    def _redrive(self, request: Request, form: RedriveForm, **options: Any) -> list[RedriveResult]:
+    def _redrive(self, form: RedriveForm, **options: Any) -> list[RedriveResult]:
         selection: Selection = form.filters.query(1) if form.filters else list(form.ids)
-        who = request.state.user or NAME_DEFAULT
-        arguments = {"transactions": selection, "who": who, "include": form.include, **options}
+        arguments = {"transactions": selection, "include": form.include, **options}
         results = self._site.connection.request("redrive", arguments)
         return msgspec.convert(results, list[RedriveResult])

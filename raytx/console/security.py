@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, quote, urlsplit
 
+from starlette.concurrency import run_in_threadpool
 from starlette.datastructures import MutableHeaders, QueryParams
 from starlette.middleware.sessions import SessionMiddleware
 from starlette.requests import ClientDisconnect, Request
@@ -20,6 +21,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.limits import has_control_characters
 from raytx.web_safety.hosts import WRONG_HOST, is_own_host
 from raytx.web_safety.pages import HEADERS
 from raytx.web_safety.token_file import AccessToken
@@ -48,6 +50,17 @@ class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a f
         self.status = status
         self.problem = problem
         self.remedy = remedy
+
+
+class FormExpired(RequestRefused):
+    """A form without this session's token. Its fields may be shown, but must not be acted on."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            403,
+            "This form has expired, or is not from this console.",
+            "Nothing was done. Go back, reload the page, and try again.",
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +139,8 @@ class Guard:
         request.session.clear()
         # The id doubles as the session's CSRF token, since no other site can read the id.
         request.session.update(id=secrets.token_urlsafe(_TOKEN_BYTES), user=user)
+        request.state.user = user
+        request.state.form_token = request.session["id"]
 
     async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
@@ -133,7 +148,7 @@ class Guard:
         try:
             response = await self._check(request)
         except RequestRefused as refused:
-            response = self._refusal_page(request, refused)
+            response = await run_in_threadpool(self._refusal_page, request, refused)
         except ClientDisconnect:
             return
         await (response or self._pages)(scope, receive, _with_headers(request, send))
@@ -162,6 +177,9 @@ class Guard:
         request.state.form_token = request.session["id"]
         if request.method == "POST":
             request.state.form = await _checked_form(request, host)
+            given = request.state.form.get("form_token", "")
+            if not hmac.compare_digest(given.encode(), request.state.form_token.encode()):
+                raise FormExpired
         if self._access.may_read(request) or path == LOGIN_PATH:
             return None
         if request.method != "GET" or "x-fragment" in request.headers:
@@ -172,8 +190,10 @@ class Guard:
 
 def checked_name(text: str) -> str:
     name = text.strip()
-    if not name or len(name) > NAME_LENGTH_MAX or not name.isprintable():
-        raise invalid_input(f"name: enter 1 to {NAME_LENGTH_MAX} printable characters")
+    if not name or len(name) > NAME_LENGTH_MAX or has_control_characters(name):
+        raise invalid_input(
+            f"name: enter 1 to {NAME_LENGTH_MAX} characters, without control characters"
+        )
     return name
 
 
@@ -190,15 +210,7 @@ async def _checked_form(request: Request, host: str) -> QueryParams:
             "This is not one of the console's forms.",
             "Use the buttons on the console's pages.",
         )
-    form = _parsed(await _body(request))
-    given = form.get("form_token", "")
-    if not hmac.compare_digest(given.encode(), request.state.form_token.encode()):
-        raise RequestRefused(
-            403,
-            "This form has expired, or is not from this console.",
-            "Nothing was done. Go back, reload the page, and try again.",
-        )
-    return form
+    return _parsed(await _body(request))
 
 
 async def _body(request: Request) -> bytes:

@@ -1,6 +1,8 @@
 """The console as a web application: its routes and error pages."""
 
+import re
 from functools import partial
+from urllib.parse import unquote
 
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
@@ -12,16 +14,19 @@ from starlette.types import ASGIApp
 
 from raytx.console.actions import ActionPages
 from raytx.console.connection import ConsoleConnection
-from raytx.console.event_form import event_page
+from raytx.console.event_form import event_form, event_page
+from raytx.console.login import LoginPages
 from raytx.console.pages import ROUTES, Site
 from raytx.console.queries import Queries
 from raytx.console.redrives import RedrivePages
-from raytx.console.security import Access, Guard, RequestRefused
+from raytx.console.security import Access, FormExpired, Guard, RequestRefused
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, entry_of
 from raytx.orchestrator.values.redaction import redact
 from raytx.web_safety.hosts import WRONG_HOST
 
 _PROBLEMS = {404: "There is no such page.", 405: "This address does not support that method."}
+_FORMS = ("/acts", "/acts/redrives")
+_EVENT_FORM = re.compile("/transactions/([^/]+)/events/([^/]+)")
 _STATUS_OF: dict[str, int] = {
     ErrorCode.UNKNOWN: 404,
     ErrorCode.UNKNOWN_EVENT: 404,
@@ -36,6 +41,24 @@ def build_site(queries: Queries, connection: ConsoleConnection, access: Access) 
     site = Site(queries, connection, access)
     actions = ActionPages(site)
     redrives = RedrivePages(site)
+
+    def show_again(request: Request, path: str, problem: str) -> Response:
+        if path in _FORMS:
+            return (actions if path == "/acts" else redrives).ask_again(request, problem, 403)
+        if found := _EVENT_FORM.fullmatch(unquote(path)):
+            return event_form(site, request, found[1], found[2], problem)
+        raise FormExpired
+
+    logins = LoginPages(site, show_again)
+
+    def on_refusal(request: Request, refused: RequestRefused) -> Response:
+        try:
+            if isinstance(refused, FormExpired) and request.scope["path"] != "/logout":
+                return logins.after_expiry(request)
+        except (RaytxError, RequestRefused):
+            # The fields fit none of the console's forms.
+            pass
+        return _error_page(site, request, refused)
 
     def ask(request: Request) -> Response:
         return (redrives if request.query_params.get("act") == "redrive" else actions).ask(request)
@@ -52,14 +75,14 @@ def build_site(queries: Queries, connection: ConsoleConnection, access: Access) 
         Route("/acts/redrives", redrives.act, methods=["POST"]),
         Route("/acts/redrives/{number}", redrives.result),
         Route("/acts/results/{number}", actions.result),
-        Route("/login", actions.login_page),
-        Route("/login", actions.login, methods=["POST"]),
-        Route("/logout", actions.logout, methods=["POST"]),
+        Route("/login", logins.ask),
+        Route("/login", logins.login, methods=["POST"]),
+        Route("/logout", logins.logout, methods=["POST"]),
         Mount("/static", StaticFiles(packages=[("raytx.console", "static")])),
     ]
     on_error = partial(_error_page, site)
     handlers = dict.fromkeys((RaytxError, RequestRefused, HTTPException, Exception), on_error)
-    return Guard(Starlette(routes=routes, exception_handlers=handlers), access, on_error)
+    return Guard(Starlette(routes=routes, exception_handlers=handlers), access, on_refusal)
 
 
 def _error_page(site: Site, request: Request, error: Exception) -> Response:
@@ -82,7 +105,11 @@ def _explained(error: Exception) -> tuple[int, str, str]:
     if isinstance(error, RaytxError):
         status = _STATUS_OF.get(error.code, 400 if isinstance(error, DefiniteError) else 503)
         entry = entry_of(error.code)
-        return status, redact(error.message), f"{entry.remedy}." if entry else ""
+        remedy = f"{entry.remedy}." if entry else ""
+        if error.code in (ErrorCode.UNREACHABLE, ErrorCode.PENDING):
+            # Their usual remedies are for submits. The forms report their own failures.
+            remedy = "Check `raytx status`, then reload this page."
+        return status, redact(error.message), remedy
     if isinstance(error, HTTPException):
         problem = _PROBLEMS.get(error.status_code, str(error.detail))
         return error.status_code, problem, "Start from the overview."

@@ -79,8 +79,11 @@ def running_browser():
 
 
 @contextmanager
-def opened_page(browser, url, **options):
-    """Open a page with its own cookies; it must not log errors or contact other servers."""
+def opened_page(browser, url, statuses=(), **options):
+    """Open a page with its own cookies; it must not log errors or contact other servers.
+
+    `statuses` are the HTTP errors that the test provokes, which a browser logs too.
+    """
     # In any other zone, the first page would reload itself while the test reads it.
     options.setdefault("timezone_id", "UTC")
     with browser.new_context(base_url=url, viewport=DESK, **options) as context:
@@ -97,4 +100,5 @@ def opened_page(browser, url, **options):
             lambda request: None if request.url.startswith(url) else errors.append(request.url),
         )
         yield page
-        assert not errors, errors
+        expected = [f"responded with a status of {status} " for status in statuses]
+        assert not [error for error in errors if not any(text in error for text in expected)]

@@ -40,3 +40,10 @@ def console_buttons(place, app):
     with TestClient(site, base_url="http://127.0.0.1:8300") as browser:
         yield press
     connection.close()
+
+
+def page_of(place, app, transaction):
+    """Return a transaction's page, from a console that has not connected."""
+    site = build_site(Queries(place, app), ConsoleConnection(place), Access())
+    with TestClient(site, base_url="http://127.0.0.1:8300") as browser:
+        return browser.get(f"/transactions/{transaction}").text

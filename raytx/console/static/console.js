@@ -1,5 +1,6 @@
 // Pages work without this script. It stores the browser's time zone for the server, logs in with
 // the token of a login link, and reloads the element with data-live every so many milliseconds.
+// On every page, it keeps the state of the connection current in the header and in the title.
 "use strict";
 (() => {
   // Returns whether the server has rendered the times of another zone.
@@ -30,14 +31,18 @@
   addEventListener("hashchange", followLoginLink);
 })();
 (() => {
+  const indicator = () => document.querySelector(".connection");
+  if (!indicator()) return;
   const area = document.querySelector("[data-live]");
-  if (!area) return;
   const message = document.getElementById("refreshing");
   const button = document.getElementById("pause");
-  const intervalMs = Number(area.dataset.live);
+  const intervalMs = Number(area?.dataset.live ?? 3000);
+  const hiddenIntervalMs = 15000;
+  let title = document.title.slice(indicator().dataset.warning.length);
   let paused = false;
   let failed = false;
   let updated = new Date();
+  let asked = new Date();
 
   const clock = (at) => at.toLocaleTimeString("en-GB", { timeZoneName: "short" });
 
@@ -46,55 +51,94 @@
     message.hidden = !text;
   }
 
-  function selectorOf(element) {
-    if (element.id) return "#" + CSS.escape(element.id);
+  // Returns a function that finds the element's counterpart after an update.
+  function finderOf(element) {
     const address = element.getAttribute("href");
-    return address && `${element.localName}[href="${CSS.escape(address)}"]`;
+    const owner = element.closest("[data-live] [id]");
+    let selector = address ? `a[href="${CSS.escape(address)}"]` : element.localName;
+    if (owner) selector = `#${CSS.escape(owner.id)} ${owner === element ? "" : selector}`;
+    const index = [...area.querySelectorAll(selector)].indexOf(element);
+    return () => area.querySelectorAll(selector)[index] ?? area.querySelector(selector) ?? area;
   }
 
   // Focus, opened and closed details, and scroll positions stay as the reader left them.
-  function replace(html) {
-    const focused = area.contains(document.activeElement) ? selectorOf(document.activeElement) : null;
+  function replace(content) {
+    const active = document.activeElement;
+    const findFocused = active !== area && area.contains(active) ? finderOf(active) : null;
     const details = [...area.querySelectorAll("details[id]")].map((one) => [one.id, one.open]);
     const scrolled = [...area.querySelectorAll("pre")].map((one) => [one.scrollLeft, one.scrollTop]);
-    const fresh = document.createElement("template");
-    fresh.innerHTML = html;
-    document.querySelector(".connection").replaceWith(fresh.content.querySelector(".connection"));
-    area.replaceChildren(fresh.content);
+    area.replaceChildren(content);
     for (const [id, open] of details) document.getElementById(id)?.toggleAttribute("open", open);
     area.querySelectorAll("pre").forEach((one, index) => {
       if (scrolled[index]) [one.scrollLeft, one.scrollTop] = scrolled[index];
     });
-    if (focused) area.querySelector(focused)?.focus({ preventScroll: true });
+    findFocused?.().focus({ preventScroll: true });
   }
 
-  // Whether an update would disturb the reader, or nobody is looking.
+  // Whether an update of the live part would disturb the reader.
   function mustWait() {
-    return paused || document.hidden || area.querySelector("input:checked")
+    return paused || area.querySelector("input:checked")
       || (!getSelection().isCollapsed && area.contains(getSelection().anchorNode));
+  }
+
+  function hasInput() {
+    return [...document.querySelectorAll("input, textarea, option")].some((one) =>
+      one.localName === "option" ? one.selected && !one.defaultSelected && one.index > 0
+        : one.checked !== one.defaultChecked || (one.type !== "checkbox" && one.value !== one.defaultValue));
+  }
+
+  // Moves the indicator and the title out of a fragment, and into the page.
+  function showConnection(content) {
+    const heading = content.querySelector("title:not(svg *)");
+    title = heading?.textContent ?? title;
+    heading?.remove();
+    indicator().replaceWith(content.querySelector(".connection"));
+    document.title = indicator().dataset.warning + title;
+  }
+
+  function showFailure(label, explanation) {
+    failed = true;
+    Object.assign(indicator(), {
+      className: "connection connection-lost", textContent: label.toLowerCase(), title: explanation,
+    });
+    document.title = `${label} · raytx`;
+    show(`${explanation} This page is from ${clock(updated)}.`);
+  }
+
+  async function update() {
+    asked = new Date();
+    const answer = await fetch(area ? location.href : "/connection", {
+      headers: { "X-Fragment": "live" }, redirect: "error", signal: AbortSignal.timeout(10000),
+    });
+    if (answer.status === 401) {
+      if (area && !hasInput()) return location.reload();
+      return showFailure("Logged out", "Your login has ended. Send the form to log in without losing it.");
+    }
+    if (!answer.ok) return showFailure("Not updated", "The console cannot update this page.");
+    const fresh = document.createElement("template");
+    fresh.innerHTML = await answer.text();
+    showConnection(fresh.content);
+    if (area && !mustWait()) {
+      replace(fresh.content);
+      updated = new Date();
+    }
+    if (failed) show("");
+    failed = false;
   }
 
   async function refresh() {
     try {
-      if (!mustWait()) {
-        const answer = await fetch(location.href, {
-          headers: { "X-Fragment": "live" }, redirect: "error", signal: AbortSignal.timeout(10000),
-        });
-        if (answer.status === 401) return location.reload();
-        const html = await answer.text();
-        if (!answer.ok) throw new Error(String(answer.status));
-        if (!mustWait()) replace(html);
-        updated = new Date();
-        if (failed) show("");
-        failed = false;
-      }
+      // The title of a hidden tab is still visible.
+      if (!document.hidden || new Date() - asked >= hiddenIntervalMs) await update();
     } catch {
-      failed = true;
-      show(`The console does not answer. This page is from ${clock(updated)}.`);
+      showFailure("Console unreachable", "The console does not answer.");
     }
-    return setTimeout(refresh, intervalMs);
+    setTimeout(refresh, intervalMs);
   }
 
+  setTimeout(refresh, intervalMs);
+  if (!area) return;
+  area.tabIndex = -1;
   button.hidden = false;
   button.addEventListener("click", () => {
     paused = !paused;
@@ -102,5 +146,4 @@
     button.setAttribute("aria-pressed", String(paused));
     show(paused ? `Paused at ${clock(new Date())}.` : "");
   });
-  setTimeout(refresh, intervalMs);
 })();

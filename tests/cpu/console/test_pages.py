@@ -141,7 +141,7 @@ def test_filters_select_the_matching_transactions(site, query, expected):
 def test_an_invalid_filter_is_named_in_the_error(site, query, field):
     answer = site.browser().get(f"/transactions?{query}")
     assert answer.status_code == 400
-    assert f"<h1>{field}" in answer.text
+    assert f"error</span> <span>{field}" in answer.text
     assert "E_INVALID_INPUT" in answer.text
 
 
@@ -170,11 +170,11 @@ def test_a_fragment_is_a_part_of_its_page(site, path):
         status_of("log", "log"), status_of("shard-0", "orchestrator", state="recovering")
     )
     browser = site.browser()
-    state, end, fragment = timeless(
-        browser.get(path, headers={"x-fragment": "live"}).text.strip()
-    ).partition("</span>")
+    title, _, rest = browser.get(path, headers={"x-fragment": "live"}).text.partition("\n")
+    state, end, fragment = timeless(rest.strip()).partition("</span>")
     page = timeless(browser.get(path).text)
     assert state.startswith('<span class="connection connection-attached"')
+    assert timeless(title) in page
     assert state + end in page
     assert len(fragment.strip()) > 100
     assert fragment.strip() in page
@@ -479,9 +479,9 @@ def test_an_action_without_a_reason_is_refused(site, reason):
 def test_a_failed_action_says_whether_it_may_have_been_done(site, error, expected):
     site.link.attach()
     site.link.answers["cancel"] = error
-    browser, answer = send(site, f"/acts/new?act=cancel&id={transaction_id(3)}")
-    answer = browser.get(answer.headers["location"])
+    _, answer = send(site, f"/acts/new?act=cancel&id={transaction_id(3)}")
     assert answer.status_code == 409
+    assert ">fixed</textarea>" in answer.text
     assert expected in answer.text
 
 

@@ -188,7 +188,8 @@ def test_an_error_is_shown_at_its_field_and_other_values_are_kept(site, name, te
     assert site.link.signals == []
     assert re.search(f'id="error-{number}">[^<]*{error}', answer.text)
     assert f'value="{QUOTE["price"]}"' in answer.text
-    assert "canary" not in answer.text
+    assert re.findall(r'type="(\w+)" value="canary"', answer.text) == ["password"]
+    assert answer.text.count("canary") == 1
 
 
 def test_the_event_form_never_defaults_to_an_approval(site):

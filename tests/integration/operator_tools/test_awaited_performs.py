@@ -12,7 +12,7 @@ import pytest
 from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
-from integration.console_buttons import console_buttons
+from integration.console_buttons import console_buttons, page_of
 from integration.payouts_app import CONFIRMED, Bank, BankFolder, Paid, Payout
 from integration.shop import running
 from polling import WAIT_S, until
@@ -230,6 +230,7 @@ def test_the_console_takes_a_result(office, press):
     assert "does not fit" in press(transaction, "Enter the result", result="7").text
     press(transaction, "Enter the result", result=FOUND)
     assert office.outcome().committed
+    assert "step pay was given a result by hand, by console" in office.run("raytx show p")
 
 
 def test_the_console_cancels_an_unserved_call(office, press):
@@ -240,8 +241,13 @@ def test_the_console_cancels_an_unserved_call(office, press):
 
 
 def test_the_console_resolves_a_parked_flow(office, press):
-    press(office.parked("closed"), "Resolve")
+    transaction = office.parked("closed")
+    press(transaction, "Resolve")
     assert not office.outcome().committed
+    office.check_books()
+    page = page_of(office.client.deployment.place, APP, transaction)
+    assert "must be settled by hand" in page
+    assert not re.search("No action is needed|rolled back", page)
 
 
 def lose_a_payout(office, *, before_its_stage=False):

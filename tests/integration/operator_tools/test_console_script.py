@@ -69,17 +69,9 @@ def attach(site, **more):
     )
 
 
-def is_fragment(request):
-    return "x-fragment" in request.headers
-
-
 def test_pages_update_themselves_without_disturbing_the_reader(site, address, browser):
     attach(site)
     with opened_page(browser, address) as page:
-        fetched = []
-        page.on(
-            "request", lambda request: fetched.append(request.url) if is_fragment(request) else None
-        )
         # Stop the clock, or a slow machine would refresh the page between two steps of this test.
         page.clock.install(time=0)
         page.clock.pause_at(3_600)
@@ -96,16 +88,19 @@ def test_pages_update_themselves_without_disturbing_the_reader(site, address, br
             == "/transactions?state=open&sleeping=no"
         )
         page.get_by_role("button", name="Pause updates").click()
-        seen = len(fetched)
-        page.clock.fast_forward(60_000)
         attach(site)
+        page.clock.fast_forward(5_000)
+        page.locator(".connection-attached").wait_for()
+        expect(page.locator("main")).to_contain_text("cannot be reached")
         page.goto("/parked")
-        page.get_by_label(f"Select {transaction_id(2)}, step receive").check()
-        page.clock.fast_forward(60_000)
-        assert len(fetched) == seen
-        page.get_by_label(f"Select {transaction_id(2)}, step receive").uncheck()
-        with page.expect_request(is_fragment):
-            page.clock.fast_forward(5_000)
+        box = page.get_by_label(f"Select {transaction_id(2)}, step receive")
+        box.check()
+        site.link.status = ConnectionStatus(ConnectionState.LOST, 1, "no answer")
+        page.clock.fast_forward(5_000)
+        page.locator(".connection-lost").wait_for()
+        box.uncheck()
+        page.clock.fast_forward(5_000)
+        expect(box).to_have_count(0)
 
 
 @pytest.mark.slow
