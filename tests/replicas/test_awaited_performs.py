@@ -22,9 +22,9 @@ class Replicas(ExitStack):
         self.numbers = count()
         self.variables = {"RAYTX_DATA": url, "PYTHONPATH": str(ROOT / "tests")}
 
-    def start(self):
+    def start(self, app=APP):
         listen = f"127.0.0.1:{free_port('127.0.0.1')}"
-        command = ["raytx.cli.main", "up", "--in-process", "--app", APP, "--listen", listen]
+        command = ["raytx.cli.main", "up", "--in-process", "--app", app, "--listen", listen]
         return Program(self, "replica", command, {})
 
 
