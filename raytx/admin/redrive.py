@@ -95,8 +95,7 @@ def redriven_after(log: LogReader, query: TransactionQuery, act_number: int) -> 
             acts = log.acts(match.transaction, limit=-1) if match.transaction in attempts else []
             if successor([stored.act for stored in acts if stored.number > act_number]):
                 selected = Selected(match.transaction, match.saga, match.state)
-                result = _result(selected, ActionStatus.DONE, code="", message=ALREADY_REDRIVEN)
-                found.append(replace(result, redriven_as=attempts[match.transaction]))
+                found.append(_already_redriven(selected, attempts[match.transaction]))
     return found
 
 
@@ -200,7 +199,7 @@ class RedriveRun:
             return None
         acts = log.all_acts(match.transaction)
         if successor(acts):
-            return self._done(match, log.newest(match.transaction), ALREADY_REDRIVEN)
+            return _already_redriven(match, log.newest(match.transaction))
         problem = obstacle(old, acts, log.times, self._include)
         if not problem and self._is_filtered:
             problem = obstacle_in_bulk(old)
@@ -244,9 +243,14 @@ class RedriveRun:
         return self._done(match, "" if self._dry_run else outcome.transaction, outcome.message)
 
     def _done(self, match: Selected, attempt: str, message: str) -> RedriveResult:
-        is_plan = self._dry_run and message != ALREADY_REDRIVEN
-        done = ActionStatus.DRY_RUN if is_plan else ActionStatus.DONE
+        done = ActionStatus.DRY_RUN if self._dry_run else ActionStatus.DONE
         return replace(_result(match, done, code="", message=message), redriven_as=attempt)
+
+
+def _already_redriven(match: Selected, attempt: str) -> RedriveResult:
+    """It counts as done even in a dry run, which must not offer it again."""
+    result = _result(match, ActionStatus.DONE, code="", message=ALREADY_REDRIVEN)
+    return replace(result, redriven_as=attempt)
 
 
 def _refused(match: Selected, code: str, message: str) -> RedriveResult:
