@@ -377,7 +377,7 @@ def test_lists_work_without_the_app(directory):
 def test_a_missing_log_and_an_internal_error_each_have_an_error_page(site, tmp_path):
     answer = ConsoleSite(DataDirectory(tmp_path), Access()).browser().get("/transactions")
     assert answer.status_code == 503
-    assert "E_STORE_REFUSED" in answer.text
+    assert "E_UNREACHABLE" in answer.text
     site.link.latest = lambda: 1 / 0
     answer = site.browser(raises=False).get("/services")
     assert answer.status_code == 500
