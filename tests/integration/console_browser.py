@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 import shutil
+import socket
 import subprocess
 import sys
+import threading
 from contextlib import contextmanager
 
 from child_processes import ChildProcess
@@ -54,6 +56,21 @@ def running_console(data, *options):
         finally:
             process.terminate()
             assert process.wait(WAIT_S) == 0
+
+
+@contextmanager
+def serving(application):
+    """Serve the console of a fake deployment from a thread; yields its address."""
+    import uvicorn  # noqa: PLC0415 - optional
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        config = uvicorn.Config(application, log_level="error", lifespan="off", ws="none")
+        server = uvicorn.Server(config)
+        thread = threading.Thread(target=server.run, args=([listener],))
+        thread.start()
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}/"
+        server.should_exit = True
+        thread.join()
 
 
 @contextmanager

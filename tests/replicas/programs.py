@@ -4,10 +4,14 @@ import os
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 
+from manual import ROOT
 from polling import until
+from raytx.loadgen.chaos.ray_cluster import free_port
 
 PATIENCE_S = 300
 
@@ -42,6 +46,21 @@ class Program:
     def stop(self):
         self.process.terminate()
         return self.process.wait(PATIENCE_S)
+
+
+class Replicas(ExitStack):
+    """Starts replicas that each run an app in one process."""
+
+    def __init__(self, folder, url):
+        super().__init__()
+        self.folder = folder
+        self.numbers = count()
+        self.variables = {"RAYTX_DATA": url, "PYTHONPATH": str(ROOT / "tests")}
+
+    def start(self, app):
+        listen = f"127.0.0.1:{free_port('127.0.0.1')}"
+        command = ["raytx.cli.main", "up", "--in-process", "--app", app, "--listen", listen]
+        return Program(self, "replica", command, {})
 
 
 class WebTier:

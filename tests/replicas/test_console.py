@@ -15,7 +15,7 @@ from integration.console_browser import (
 from integration.console_story import APP, REASON, Story
 from polling import WAIT_S, until
 from raytx import connect
-from replicas.test_awaited_performs import Replicas
+from replicas.programs import Replicas
 
 pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
 pytestmark = [
@@ -69,5 +69,8 @@ def test_the_console_tells_the_truth_through_a_takeover(postgres_url, tmp_path):
             story.events()
             story.pause_in_an_outage()
 
+            # After a SIGTERM, the deployment still waits for a replica to take over.
             standby.stop()
+            expect(page).to_have_title(re.compile("^(Unreachable|Down) · "))
+            story.command("down")
             expect(page).to_have_title(re.compile("^Down · "))

@@ -5,8 +5,15 @@ import time
 
 import pytest
 
-from integration.console_browser import CHROMIUM, PHONE, expect, follow, opened_page
-from integration.operator_tools.test_console_script import address, attach, browser  # noqa: F401 - fixtures
+from integration.console_browser import (
+    CHROMIUM,
+    PHONE,
+    expect,
+    follow,
+    opened_page,
+    running_browser,
+    serving,
+)
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.queries import Queries
 from raytx.console.security import Access
@@ -18,8 +25,16 @@ from raytx.orchestrator.telemetry.event_log import Traceback
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.web_safety.token_file import AccessToken
 from unit.console import market
-from unit.console.site import ConsoleSite, status_of, transaction_id, usual_records, write_log
+from unit.console.site import (
+    ConsoleSite,
+    attach,
+    status_of,
+    transaction_id,
+    usual_records,
+    write_log,
+)
 
+pytest.importorskip("playwright.sync_api", reason="these tests need playwright")
 pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
 REASON = "checked by 👩‍💻"
 ABORTED = transaction_id(0)
@@ -63,9 +78,18 @@ def flows(site, tmp_path):
     site.restart(app=market.PATH)
 
 
+@pytest.fixture(scope="module")
+def browser():
+    with running_browser() as found:
+        yield found
+
+
 @pytest.fixture
-def page(browser, address):  # noqa: F811 - fixtures
-    with opened_page(browser, address, statuses=(400, 401, 403, 409)) as found:
+def page(site, browser):
+    with (
+        serving(site.application) as url,
+        opened_page(browser, url, statuses=(400, 401, 403, 409)) as found,
+    ):
         found.clock.install()
         yield found
 

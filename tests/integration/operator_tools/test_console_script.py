@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-import threading
-import time
-
 import pytest
 
 from integration.console_browser import (
@@ -17,18 +13,19 @@ from integration.console_browser import (
     opened_page,
     running_browser,
     running_console,
+    serving,
 )
 from raytx.cli import login_links
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.web_safety.token_file import AccessToken
-from unit.console.site import ConsoleSite, status_of, transaction_id, usual_records, write_log
+from unit.console.site import ConsoleSite, attach, transaction_id, usual_records, write_log
 
 pytest.importorskip(
     "playwright.sync_api", reason="the console's test in a browser needs playwright"
 )
-uvicorn = pytest.importorskip("uvicorn")
+pytest.importorskip("uvicorn")
 pytestmark = pytest.mark.skipif(
     CHROMIUM is None, reason="no Chromium is installed (apt-get install chromium)"
 )
@@ -49,24 +46,8 @@ def site(tmp_path):
 
 @pytest.fixture
 def address(site):
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        server = uvicorn.Server(
-            uvicorn.Config(site.application, log_level="error", lifespan="off", ws="none")
-        )
-        thread = threading.Thread(target=server.run, args=([listener],))
-        thread.start()
-        yield f"http://127.0.0.1:{listener.getsockname()[1]}/"
-        server.should_exit = True
-        thread.join()
-
-
-def attach(site, **more):
-    site.link.attach(
-        status_of("log", "log"),
-        status_of("service-payment", **more),
-        status_of("shard-0", "orchestrator"),
-        at_ms=time.time_ns() // 1_000_000,
-    )
+    with serving(site.application) as url:
+        yield url
 
 
 def test_pages_update_themselves_without_disturbing_the_reader(site, address, browser):

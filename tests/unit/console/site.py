@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from itertools import groupby
 from typing import Any
 
@@ -195,3 +196,12 @@ class ConsoleSite:
 def form_token(text: str) -> str:
     """The token in a page's form."""
     return text.partition('name="form_token" value="')[2].partition('"')[0]
+
+
+def attach(site, **more):
+    site.link.attach(
+        status_of("log", "log"),
+        status_of("service-payment", **more),
+        status_of("shard-0", "orchestrator"),
+        at_ms=time.time_ns() // 1_000_000,
+    )
