@@ -66,9 +66,10 @@ def contents(data: Path, *, every: bool = False) -> dict[str, Any]:
 
 
 def corrected(found: dict) -> dict:
-    """Apply the two corrections of 0.7.0 to what `raytx show` printed. Everything else must be unchanged.
+    """Apply later corrections to what `raytx show` printed. Everything else must be unchanged.
 
     An SQL step was given the times of the transaction's decision and end, and the wait before a start was called a timer.
+    The collector's call, which never had a result, was called prepared.
     """
     found = deepcopy(found)
     for shown in found["shown"]:
@@ -78,6 +79,10 @@ def corrected(found: dict) -> dict:
                 shown["ended_ms"],
             ):
                 step.update(prepared_ms=0, finished_ms=0)
+            if (step["service"], step["state"], step["result"]) == ("collector", "ROLLED_BACK", None):
+                asked, undone = (one for one in shown["events"] if one["source"] == "collector" and one["step"] == step["step"])
+                asked["what"] = "charge: ASKED"
+                undone["what"] = "charge: ROLLED_BACK (without a result)"
         if shown["start_ms"]:
             for before, now in (
                 ("stage 0: wait for a timer", "queued"),
