@@ -264,6 +264,13 @@ def tracebacks_collected() -> Iterator[Tracebacks]:
         _collected.reset(token)
 
 
+def add_tracebacks(tracebacks: Tracebacks) -> None:
+    """Add the tracebacks of another process or block to those that are being collected."""
+    if (found := _collected.get()) is not None:
+        for failure, text in tracebacks.items():
+            found.setdefault(failure, text)
+
+
 def _collect(error: BaseException, cause: BaseException) -> None:
     found = _collected.get()
     # The messages of these errors are sufficient without a traceback.

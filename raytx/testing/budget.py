@@ -70,6 +70,19 @@ def within(budget: Budget) -> Iterator[None]:
 
 
 @contextmanager
+def reporting_to(follower: Callable[[str], None]) -> Iterator[None]:
+    """Give the block's progress to this function instead of the command."""
+    budget = _current.get()
+
+    def report(progress: str) -> None:
+        budget.report("")
+        follower(progress)
+
+    with within(replace(budget, report=report)):
+        yield
+
+
+@contextmanager
 def limited(seconds: float) -> Iterator[None]:
     """Give the block this much time. Whatever it leaves goes to the work after it."""
     with within(replace(_current.get(), until_s=monotonic() + seconds)):

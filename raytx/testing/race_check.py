@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -21,6 +21,7 @@ from raytx.testing.contract.report import ContractReport
 from raytx.testing.contract.suspicions import Suspicion, unchecked, with_warnings
 from raytx.testing.fakes import with_stand_ins
 from raytx.testing.simulation.databases.races import check_races
+from raytx.testing.simulation.databases.real_jobs import RealJobs
 from raytx.testing.simulation.databases.real_runs import Servers, on_scratch_databases
 from raytx.testing.simulation.databases.sql_history import is_unlocked_read
 from raytx.testing.simulation.workload import Workload
@@ -36,9 +37,9 @@ def with_races(
     harnesses: Mapping[str, Any],
     *,
     servers: Servers,
-    real: Callable[[], RealDatabases],
+    jobs: RealJobs,
 ) -> list[ContractReport]:
-    """`harnesses` are those of the contract check, and `real` returns the sweep's databases."""
+    """`harnesses` are those of the contract check, and `jobs` has the sweep's databases."""
     readers = {
         name
         for name, harness in harnesses.items()
@@ -51,7 +52,7 @@ def with_races(
     # These runs may meet states that the app never has, so its exceptions mean nothing.
     with tracebacks_collected():
         try:
-            found += _suspicions(app, racing, harnesses, servers, real)
+            found += _suspicions(app, racing, harnesses, servers, jobs)
         except (Exception, OutsideCall) as error:  # noqa: BLE001 - see `unchecked`
             found += [
                 unchecked(name, "concurrent examples", describe_failure(error)) for name in readers
@@ -60,25 +61,23 @@ def with_races(
 
 
 def _suspicions(
-    app: App,
-    flows: Sequence[str],
-    harnesses: Mapping[str, Any],
-    servers: Servers,
-    real: Callable[[], RealDatabases],
+    app: App, flows: Sequence[str], harnesses: Mapping[str, Any], servers: Servers, jobs: RealJobs
 ) -> Iterator[Suspicion]:
-    if not flows:
-        return
     with ExitStack() as stack:
         if any(app.web_services.keys() & services_of(app, app.saga(name)) for name in flows):
             web = app.web_services.items()
             stand_ins = [recorded_service(one, harnesses[name].answers) for name, one in web]
             opening = on_scratch_databases(with_stand_ins(app, stand_ins), servers)
             databases = stack.enter_context(opening)
-        else:
-            databases = real()
+            jobs = RealJobs(lambda: databases)
+        found = jobs.results(jobs.submit((name, _races) for name in flows))
         for name in flows:
             checkpoint(f"{name}: concurrent examples")
-            yield from check_races(Workload(databases.initial.app, name), databases)
+            yield from next(found)
+
+
+def _races(workload: Workload, real: RealDatabases) -> list[Suspicion]:
+    return list(check_races(workload, real))
 
 
 def recorded_service(real: Any, answers: Mapping[tuple[str, bytes], StepAnswer]) -> Any:

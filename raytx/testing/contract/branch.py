@@ -32,6 +32,7 @@ class Origin(NamedTuple):
         opened: a copy of each of those harnesses after the opening.
         checks: the check of each flow. A branch adds those of the flows that it reaches first.
         numbers: yields the number of the first transaction of each further run.
+        probes: the result of each probe so far, by the orders before it, followed by its own.
     """
 
     app: App
@@ -41,6 +42,7 @@ class Origin(NamedTuple):
     databases: Mapping[str, LaneHarness]
     checks: dict[Flow, FlowCheck]
     numbers: Iterator[int]
+    probes: dict[tuple[tuple[str, Order], ...], Probe]
 
 
 class Visit(NamedTuple):
@@ -62,7 +64,7 @@ def origin_of(
 ) -> Origin:
     """Call this between the opening and the examples."""
     opened = {name: recorded.harness.copy() for name, recorded in first.recorded.items()}
-    return Origin(app, setup, first, opened, databases, {}, count(_FIRST, _STEP))
+    return Origin(app, setup, first, opened, databases, {}, count(_FIRST, _STEP), {})
 
 
 @contextmanager
@@ -106,13 +108,37 @@ class Branch:
         self.quiet = self._new_run(harnesses)
         self.quiet.opening_paths = origin.first.opening_paths
         self.visits: dict[Saga, Visit] = {}
+        # Unlike the history, this includes aborted orders, whose undos may have left a trace.
+        self._past: list[tuple[str, Order]] = []
 
     def commit(self, order: Order) -> Ending:
         """Run an order without checking it."""
+        self._past.append(("commit", order))
         with self._ignoring():
             return self.quiet.transact(order, self._spare_check(order.saga, self.quiet))
 
     def probe(self, order: Order) -> Probe:
+        """Find out how an order would end, unless a branch with the same past has done so."""
+        key = (*self._past, ("probe", order))
+        if key not in self._origin.probes:
+            self._origin.probes[key] = self._try_out(order)
+        return self._origin.probes[key]
+
+    def explore(self, order: Order) -> Ending:
+        """Check all paths of an order, and commit the default one."""
+        self._past.append(("explore", order))
+        saga = order.saga
+        if saga not in self.visits:
+            self.visits[saga] = self._new_visit()
+        run = self.visits[saga].run
+        if not isinstance(saga, Flow):
+            return run.transact(order, None)
+        origin = self._origin
+        if saga not in origin.checks:
+            origin.checks[saga] = FlowCheck(origin.app, saga, run, origin.setup.seed)
+        return run.explore(order, origin.checks[saga].continued_on(run))
+
+    def _try_out(self, order: Order) -> Probe:
         """Run an order and roll it back. Copies take any trace that its rollbacks leave."""
         harnesses = {
             name: harness if harness.has_tables else harness.copy()
@@ -124,19 +150,6 @@ class Branch:
         with self._ignoring() as problems:
             ending = run.try_out(order, check)
         return Probe(ending, has_failed=bool(problems) or not check.has_passed)
-
-    def explore(self, order: Order) -> Ending:
-        """Check all paths of an order, and commit the default one."""
-        saga = order.saga
-        if saga not in self.visits:
-            self.visits[saga] = self._new_visit()
-        run = self.visits[saga].run
-        if not isinstance(saga, Flow):
-            return run.transact(order, None)
-        origin = self._origin
-        if saga not in origin.checks:
-            origin.checks[saga] = FlowCheck(origin.app, saga, run, origin.setup.seed)
-        return run.explore(order, origin.checks[saga].continued_on(run))
 
     def _new_visit(self) -> Visit:
         run = self._new_run(self._harnesses)

@@ -24,6 +24,7 @@ from raytx.testing import ContractReport
 from raytx.testing.contract import flows
 from raytx.testing.race_check import with_races
 from raytx.testing.run_all import CheckPlan, run_all
+from raytx.testing.simulation.databases.real_jobs import RealJobs
 from raytx.testing.simulation.databases.real_runs import Servers
 
 SCHEMA = """
@@ -245,7 +246,9 @@ def test_examples_race_while_a_web_service_repeats_its_answers(server, tmp_path)
     servers = Servers(find_url(server.url), "", tmp_path)
     clean = [ContractReport("school", seed=0, cases=0, checks={}, answers={}, findings=())]
     app = App(flows=[enrol])
-    reports = with_races(clean, app, ["enrol"], harnesses, servers=servers, real=pytest.fail)
+    reports = with_races(
+        clean, app, ["enrol"], harnesses, servers=servers, jobs=RealJobs(pytest.fail)
+    )
     assert hazards_of(reports) == "unlocked_read"
 
 

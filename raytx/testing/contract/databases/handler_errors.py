@@ -53,13 +53,23 @@ class HandlerErrors:
         is_of_key = found is not None and _is_of_key(found.error)
         if not is_of_key:
             self._mistakes[name, command.request] = result.message
-        if name not in self._errors or self._errors[name].is_of_key:
-            self._errors[name] = _Error(result, is_of_key)
+        self._note_error(name, _Error(result, is_of_key))
 
     def add(self, other: HandlerErrors) -> None:
         self._accepted |= other._accepted
-        self._errors = other._errors | self._errors
+        for name, error in other._errors.items():
+            self._note_error(name, error)
         self._mistakes = other._mistakes | self._mistakes
+
+    @contextmanager
+    def apart(self) -> Iterator[HandlerErrors]:
+        """Note the block's steps in another object, which has them after the block."""
+        own = HandlerErrors()
+        self._swap(own)
+        try:
+            yield own
+        finally:
+            self._swap(own)
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
@@ -94,6 +104,13 @@ class HandlerErrors:
             f"{handler_name(operation)} accepted no request, so little was checked: add an example "
             f"that reaches it, and the rows that it needs to {where}{raised}"
         )
+
+    def _note_error(self, name: str, error: _Error) -> None:
+        if name not in self._errors or self._errors[name].is_of_key:
+            self._errors[name] = error
+
+    def _swap(self, other: HandlerErrors) -> None:
+        self.__dict__, other.__dict__ = other.__dict__, self.__dict__
 
 
 class WatchedLane(DatabaseLane):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
 from typing import Any
@@ -18,7 +18,10 @@ from raytx.testing.simulation.databases.simulated_service import RealDatabasePro
 from raytx.testing.simulation.simulator import run_opening_on
 from raytx.testing.simulation.stores.database_model import Moment
 from raytx.testing.simulation.stores.storage import InitialState
-from raytx.testing.simulation.sweeps.crowds import Before, Crowd
+from raytx.testing.simulation.workload import Workload
+
+# The key is the name of a function, followed by the flow and any further argument.
+Surveys = dict[tuple[Hashable, ...], Any]
 
 
 @contextmanager
@@ -45,21 +48,25 @@ class RealDatabases:
     Attributes:
         initial: the state after the app's opening.
         skips_numbers: whether the following runs generate other ids than the earlier ones.
-        rival_crowds: the results of the function of that name, by flow and earlier flows.
-        flows_needed_first: the results of the function of that name, by flow.
+        surveys: the results of `flows_needed_first` and `rival_crowds` so far.
     """
 
     def __init__(self, empty: InitialState, databases: Mapping[str, RealDatabase]) -> None:
         self.databases = databases
         self.skips_numbers = False
-        self.rival_crowds: dict[tuple[str, Before], list[Crowd]] = {}
-        self.flows_needed_first: dict[str, Before] = {}
+        self.surveys: Surveys = {}
+        self._workloads: dict[str, Workload] = {}
         self._seals = Counter[str]()
         self.initial: InitialState = run_opening_on(replace(empty, database_model=self))
         for database in databases.values():
             database.keep_rows()
             # If the rows cannot be put back, fail now and not in some later run.
             database.begin_run()
+
+    def workload_of(self, flow: str) -> Workload:
+        if flow not in self._workloads:
+            self._workloads[flow] = Workload(self.initial.app, flow)
+        return self._workloads[flow]
 
     def notes(self) -> list[str]:
         return [

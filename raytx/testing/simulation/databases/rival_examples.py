@@ -38,21 +38,23 @@ _Touch = tuple[_Place, tuple[str, ...]]
 _ByService = Mapping[str, Contents]
 
 
-def rival_crowds(workload: Workload, real: RealDatabases, before: Before) -> list[Crowd]:
+def rival_crowds(
+    workload: Workload, real: RealDatabases, before: Before, left: _ByService | None = None
+) -> list[Crowd]:
     """Return crowds whose waves each want one row. `before` names the flows that must come first.
 
-    The databases must be as a run of the first examples has left them.
+    `left` has the rows after the first examples have run at once; by default, the present ones.
     """
-    key = workload.saga.name, before
-    if key not in real.rival_crowds:
-        left = real.contents()
+    key = "rival_crowds", workload.saga.name, before
+    if key not in real.surveys:
+        left = left or real.contents()
         for database in real.databases.values():
             database.begin_run()
         initial = real.contents()
         wanted = _survey(workload, real, before, initial) if _may_differ(initial, left) else {}
         waves = list(dict.fromkeys(_waves(wanted)))[:_CROWDS_MAX]
-        real.rival_crowds[key] = [_crowd(workload.saga.name, before, one) for one in waves]
-    return real.rival_crowds[key]
+        real.surveys[key] = [_crowd(workload.saga.name, before, one) for one in waves]
+    return list(real.surveys[key])
 
 
 def _may_differ(initial: _ByService, left: _ByService) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
+from raytx.orchestrator.app_code.user_code import tracebacks_collected
 from raytx.orchestrator.core.load.admission import newest
 from raytx.testing.budget import checkpoint
 from raytx.testing.simulation.observers.guarantees import Guarantee
@@ -44,10 +45,13 @@ FindRivals = Callable[[Before], Sequence[Crowd]]
 def flows_needed_first(workload: Workload, initial: InitialState) -> Before:
     """Find the flows whose examples must come first, as a purchase must before its refund."""
     # On real databases, both the check for races and the sweep ask, and the runs are slow.
-    known: dict[str, Before] = getattr(initial.database_model, "flows_needed_first", {})
-    if workload.saga.name not in known:
-        known[workload.saga.name] = _search_flows_first(workload, initial)
-    return known[workload.saga.name]
+    known: dict[object, Before] = getattr(initial.database_model, "surveys", {})
+    key = "flows_needed_first", workload.saga.name
+    if key not in known:
+        # An order in the wrong place may raise, which says nothing about the app.
+        with tracebacks_collected():
+            known[key] = _search_flows_first(workload, initial)
+    return known[key]
 
 
 def _search_flows_first(workload: Workload, initial: InitialState) -> Before:

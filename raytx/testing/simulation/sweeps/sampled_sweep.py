@@ -6,7 +6,6 @@ orders. They come in a fixed order, in which a run's number identifies it in a r
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,7 +17,6 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.errors import config_error
 from raytx.testing.budget import announce, checkpoint, left_s
-from raytx.testing.simulation.checks.amounts import has_audit
 from raytx.testing.simulation.observers.story import Exercised
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.sweeps.crash_sweep import (
@@ -31,20 +29,15 @@ from raytx.testing.simulation.sweeps.crash_sweep import (
     TrialResult,
     add_result,
     pairs_per_path,
-    paths_of,
     run_trial,
 )
 from raytx.testing.simulation.sweeps.crowd_runs import (
     CROWDS,
     VARIED_CROWDS,
-    FindRivals,
-    first_crowds,
-    flows_needed_first,
     further_crowds,
     shortest,
     varied_crowds,
 )
-from raytx.testing.simulation.sweeps.crowds import described
 from raytx.testing.simulation.sweeps.fault_order import (
     NamedTrial,
     in_rounds,
@@ -52,7 +45,7 @@ from raytx.testing.simulation.sweeps.fault_order import (
     lost_answers,
     target_of,
 )
-from raytx.testing.simulation.sweeps.last_ones import LastOnes, LastRace
+from raytx.testing.simulation.sweeps.faultless_runs import FaultlessRuns, checks_amounts_of_crowds
 from raytx.testing.simulation.workload import Workload
 
 REDRIVES = "redrives"
@@ -62,11 +55,6 @@ FAULTS_PER_CROWD = 6
 _PARKED_REDRIVE = (
     "a redrive of an aborted order would be parked, so let each step accept the rows that its undo "
     "leaves"
-)
-_BOTH_WIN = (
-    "two orders at once both commit, although the second aborts with {code} when they run in a row "
-    "({orders}). If they took the last of something, read its count with FOR UPDATE, and check the "
-    "count in an invariant"
 )
 
 
@@ -78,11 +66,6 @@ class TrialBatch:
     tracebacks: Tracebacks = field(default_factory=dict)
     # The trial that has failed. Its result is that of the shortest run which fails too.
     failed: Trial | None = None
-
-
-def checks_amounts_of_crowds(app: App) -> bool:
-    """The random schedules already give the audits of other services several orders."""
-    return bool(app.invariants) or any(map(has_audit, app.databases.values()))
 
 
 def run_trials(workload: Workload, books: InitialState, trials: Iterable[NamedTrial]) -> TrialBatch:
@@ -107,7 +90,8 @@ class SampledSweep:
 
     Args:
         run: runs a batch of trials. Unless `is_local`, it must be picklable, for the workers.
-        is_local: whether the runs need this process, because it has the scratch databases.
+        is_local: whether the runs are on real databases, and so `run` must stay in this process.
+        width: how many trials `run` does at once.
 
     Attributes:
         run_s: the mean duration of a run without faults.
@@ -124,10 +108,15 @@ class SampledSweep:
     is_ready = True
 
     def __init__(
-        self, run: Callable[[list[NamedTrial]], TrialBatch], *, is_local: bool = False
+        self,
+        run: Callable[[list[NamedTrial]], TrialBatch],
+        *,
+        is_local: bool = False,
+        width: int = 1,
     ) -> None:
         self.run = run
         self.is_local = is_local
+        self.width = width
         self.report = SweepReport()
         self.tracebacks: Tracebacks = {}
         self.run_s = 0.0
@@ -151,34 +140,18 @@ class SampledSweep:
         self._is_listed = False
         self._has_paths = False
 
-    def find_paths(
-        self,
-        workload: Workload,
-        books: InitialState,
-        pairs_max: int | None,
-        rivals: FindRivals = lambda _before: (),
-    ) -> None:
-        """Do all runs without faults, however long they take, and plan the other runs."""
-        has_checks = checks_amounts_of_crowds(workload.app)
-        before = flows_needed_first(workload, books) if has_checks or self.is_local else ()
-        paths = list[Sweep]()
-        began_s = time.monotonic()
-        for path in paths_of(workload, books, before=before):
-            paths.append(path)
-            if not self._add_faultless(workload, books, UNDISTURBED, path.base):
+    def begin_with(self, runs: FaultlessRuns, workload: Workload, pairs_max: int | None) -> None:
+        """Add the runs without faults, and plan the other runs unless one of them has failed."""
+        self.run_s = runs.run_s
+        for note in runs.notes:
+            self._note(note)
+        for kind, result in runs.results:
+            self._faultless += 1
+            self.exercised.add(result.exercised)
+            if not add_result(self.report, kind, result):
+                self.failed_run = self._faultless
                 return
-        self.run_s = (time.monotonic() - began_s) / len(paths)
-        crowds = first_crowds(workload, before, rivals) if has_checks else ()
-        in_order = None
-        for case in crowds:
-            result = run_trial(workload, books, Trial(case=case))
-            in_order = in_order or result
-            if not self._add_faultless(workload, books, CROWDS, result):
-                return
-        races = LastOnes(workload, books, before).wrong_races(in_order) if self.is_local else ()
-        if not self._add_races(workload, books, races):
-            return
-        self._plan(workload, paths, pairs_max)
+        self._plan(workload, runs.paths, pairs_max)
 
     def keep_only(self, number: int) -> None:
         """Drop all runs with faults except the one with this number."""
@@ -271,31 +244,6 @@ class SampledSweep:
             yield f"{self.singles - done:,} of {self.singles:,} single faults"
         if self.pairs and (self.has_more or self._numbers):
             yield f"some {PAIRS}" if PAIRS in counts else PAIRS
-
-    def _add_faultless(
-        self, workload: Workload, books: InitialState, kind: str, result: TrialResult
-    ) -> bool:
-        self._faultless += 1
-        checkpoint(f"{workload.saga.name}: crash sweep, {self._faultless} runs without faults")
-        if result.violation:
-            self.failed_run = self._faultless
-            result = shortest(workload.saga.name, result, partial(run_trial, workload, books))
-        self.exercised.add(result.exercised)
-        return add_result(self.report, kind, result)
-
-    def _add_races(
-        self, workload: Workload, books: InitialState, races: Iterable[LastRace]
-    ) -> bool:
-        """Return whether the app's checks have passed. A replay repeats all of these races."""
-        notes = {}
-        for result, code in races:
-            if result.violation:
-                return self._add_faultless(workload, books, CROWDS, result)
-            orders = described(result.trial.case.crowd or ())
-            notes[code] = _BOTH_WIN.format(code=code, orders=orders)
-        for note in notes.values():
-            self._note(note)
-        return True
 
     def _note(self, trouble: str) -> None:
         self.notes.append(trouble)

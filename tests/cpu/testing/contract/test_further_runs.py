@@ -3,6 +3,7 @@
 import asyncio
 from datetime import timedelta
 from itertools import permutations
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -24,6 +25,8 @@ from raytx import (
 )
 from raytx.testing import check_app, provider_books
 from raytx.testing.contract import flows
+from raytx.testing.contract.branch import Branch
+from raytx.testing.contract.clean_run import CleanRun
 
 
 class Sale(BaseModel):
@@ -159,6 +162,19 @@ def test_the_order_of_the_flows_does_not_decide_which_handlers_are_checked(carel
         (problem,) = problems_in(reports)
         assert "swallowed_error" in problem, order
         assert not any(flows.NO_COMMIT in report.notes for report in reports.values())
+
+
+def test_remembered_probes_give_the_same_reports_with_fewer_runs(monkeypatch):
+    def search():
+        real = CleanRun.try_out
+        with patch.object(CleanRun, "try_out", autospec=True, side_effect=real) as probes:
+            return reports_of(place, pay, cancel, refund, careless="refund"), probes.call_count
+
+    reports, count = search()
+    monkeypatch.setattr(Branch, "probe", Branch._try_out)
+    expected, repeated_count = search()
+    assert reports == expected
+    assert count < repeated_count
 
 
 def test_a_fake_meets_only_the_ids_that_it_has_issued():
