@@ -126,6 +126,8 @@ class LaneThreads:
         # The unfinished work, in the order of its start, and the function that gets its result.
         self._running: dict[LaneThread, tuple[Future[Any], Callable[[Any], None]]] = {}
         self._stalled: set[Future[Any]] = set()
+        # The work that was waiting for a lock when the last job had settled.
+        self._blocked: set[Future[Any]] = set()
 
     @property
     def has_open_transactions(self) -> bool:
@@ -184,9 +186,13 @@ class LaneThreads:
         poll_s = _POLL_S_MIN if has_rivals else _POLL_S_MAX
         while busy := {lane: one for lane, (one, _) in self._running.items() if not one.done()}:
             newest = next(reversed(busy.values()))
-            if wait([newest], poll_s).done:
+            # Most jobs release no lock, so ask at once whether the others are still blocked.
+            if newest in self._blocked:
+                self._blocked.clear()
+            elif wait([newest], poll_s).done:
                 continue
-            poll_s = min(2 * poll_s, _POLL_S_MAX)
+            else:
+                poll_s = min(2 * poll_s, _POLL_S_MAX)
             blocked = self._control.blocked([lane.session_id for lane in busy])
             working = {one for lane, one in busy.items() if lane.session_id not in blocked}
             if working <= self._stalled and not any(one.done() for one in busy.values()):
@@ -195,6 +201,8 @@ class LaneThreads:
             if len(self._running) > 1 and time.monotonic() > began_s + stall_s:
                 self._stalled |= working
             checkpoint()
+        if self._control.knows_releases_at_once:
+            self._blocked = set(busy.values()) - self._stalled
         for lane, (future, done) in list(self._running.items()):
             if future.done():
                 del self._running[lane]

@@ -43,6 +43,8 @@ class _SavedDatabase(NamedTuple):
 
 class MysqlControl:
     sqlalchemy_url = "mysql+pymysql://"
+    # A session lists a metadata lock as awaited until its own thread has woken.
+    knows_releases_at_once = False
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = options

@@ -61,6 +61,7 @@ class PostgresControl:
     """`disconnect` closes the simulator's other connections, and `set_up` adds raytx's table."""
 
     sqlalchemy_url = "postgresql+psycopg://"
+    knows_releases_at_once = True
 
     def __init__(
         self, scratch: PostgresScratch, disconnect: Callable[[], None], set_up: Callable[[], None]

@@ -15,6 +15,8 @@ class ScratchControl(Protocol):
     """A connection with the rights of the database's owner. It needs no superuser."""
 
     sqlalchemy_url: str
+    # Whether `blocked` leaves a session out as soon as the holder of its lock has ended.
+    knows_releases_at_once: bool
 
     def blocked(self, sessions: Collection[int]) -> set[int]:
         """Return those of the sessions that wait for a lock."""
