@@ -1,16 +1,17 @@
 """Lets background transactions begin only as fast as the shard and the databases keep up.
 
 A priority cannot help a caller whose process is busy with the first steps of a whole batch. Each
-flow's pace therefore rises slowly. It is halved whenever the shard's own timer fires late. While
-there are callers, it is also halved if steps pile up at the service of one of the flow's databases,
-which may be another process.
+flow's pace therefore rises slowly. It is halved whenever the shard's own timer fires late, or steps
+pile up at the service of one of the flow's databases, which may be another process.
+
+Only a service that keeps answering counts as busy. One that waits for slow statements uses no CPU
+time, and a caller overtakes its queue.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from dataclasses import dataclass
-from math import inf
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.core.commit.delivery import Delivery
@@ -39,11 +40,10 @@ class _Tolerance(NamedTuple):
     """How late the timer may fire, and how many background steps one database may have."""
 
     late_ms: int
-    database_steps: float
+    database_steps: int
 
 
-# A caller overtakes the queue for a slow database, so that queue alone holds nothing back.
-_ALONE: Final = _Tolerance(late_ms=50, database_steps=inf)
+_ALONE: Final = _Tolerance(late_ms=50, database_steps=16)
 _WITH_CALLERS: Final = _Tolerance(late_ms=10, database_steps=4)
 
 
@@ -123,7 +123,8 @@ class Pacer:
             if now_ms < pace.due_ms:
                 continue
             is_late = now_ms - pace.due_ms > tolerance.late_ms
-            is_crowded = self._most_database_steps(queue[0]) > tolerance.database_steps
+            steps = self._most_database_steps(queue[0], since_ms=pace.due_ms - BUCKET_MS)
+            is_crowded = steps > tolerance.database_steps
             pace.renew(now_ms, is_behind=is_late or is_crowded)
             while queue and pace.allowance >= 1:
                 pace.allowance -= 1
@@ -133,15 +134,16 @@ class Pacer:
             else:
                 del self._queues[saga]
 
-    def _most_database_steps(self, txn: Transaction) -> int:
-        """Count the background steps at the busiest database that a flow uses."""
+    def _most_database_steps(self, txn: Transaction, since_ms: int) -> int:
+        """Count the background steps at the busiest of a flow's databases that has answered."""
         loads = self._delivery.service_limits.services
         services = txn.saga.services if isinstance(txn.saga, Flow) else ()
-        counts = (
-            loads[service.name].unattended.total()
+        databases = (
+            loads[service.name]
             for service in services
             if service.raytx_kind is ServiceKind.DATABASE and service.name in loads
         )
+        counts = (load.unattended.total() for load in databases if load.answered_ms >= since_ms)
         return max(counts, default=0)
 
 

@@ -104,6 +104,7 @@ class ServiceLimits:
         if histogram is None:
             histogram = Histogram()
             answers[progress.step.label] = histogram
+        load.answered_ms = now_ms
         took_ms = now_ms - progress.first_sent_ms
         if not progress.is_applied:
             histogram.observe(took_ms)
