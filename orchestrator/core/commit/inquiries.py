@@ -79,7 +79,7 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
         command = _release(inquiry, epoch, records.held_part) if is_over else None
     elif not stored.ended_ms and _is_about_turn(stored, inquiry):
         # The flow's later steps must be finished first, and its shard will see to that.
-        command = _nothing_in_doubt(inquiry, epoch) if stored.decided else None
+        command = _nothing_in_doubt(inquiry, epoch)
     elif inquiry.execution and _is_erased_abort(stored):
         # A final rollback would store the request and result of this late prepare in the ledger.
         command = _release(inquiry, epoch)

@@ -11,11 +11,17 @@ decision. So the new shard *fences off* the flow: it sends a FENCE_OFF message, 
 
 Until the answer comes, the flow is not loaded into memory. So nothing can abort it or release its
 votes, and its callers are asked to retry.
+
+A decider answers one question at a time, and each open question is repeated every second. So only a
+few are open at once, and flows with a caller go first.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import product
 from typing import Final
 
 import msgspec
@@ -37,7 +43,17 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
 )
 
+# How many flows are asked about at once, if they have the same deciders.
+ASKED_MAX = 64
 _DECISION: Final = msgspec.msgpack.Decoder(Decided)
+
+
+@dataclass(slots=True)
+class _Backlog:
+    """The ids of the flows that have the same deciders, and no answer yet."""
+
+    unasked: dict[str, None] = field(default_factory=dict)
+    asked: set[str] = field(default_factory=set)
 
 
 class InDoubt:
@@ -65,17 +81,29 @@ class InDoubt:
         self._open = open_transactions
         self._receipts = receipts
         self._load = load
+        self._backlogs: defaultdict[tuple[str, ...], _Backlog] = defaultdict(_Backlog)
 
     def take_over(self, transactions: Iterable[StoredTransaction]) -> None:
         """Load the open transactions of new partitions, or ask their deciders first."""
         certain = []
+        doubted = []
         for stored in transactions:
             # A flow has such deciders if it is undecided and awake.
             if services := deciders_of(stored, self.deciders):
-                self._ask(stored, services)
+                doubted.append((stored, tuple(services)))
             else:
                 certain.append(stored)
+        for stored, deciders in sorted(doubted, key=lambda one: one[0].begun.has_no_caller):
+            self.flows[stored.begun.transaction] = stored
+            self._backlogs[deciders].unasked[stored.begun.transaction] = None
+            self._ask_next(deciders)
         self._load(certain)
+
+    def hurry(self, transaction: str) -> None:
+        """Ask about a flow at once, because a caller is waiting for its turn."""
+        for services, backlog in self._backlogs.items():
+            if transaction in backlog.unasked:
+                self._ask(transaction, services)
 
     def on_decided(self, transaction: str, decided: Decided) -> None:
         """Load a flow as decided, now that the log has stored the copy of its decision."""
@@ -86,30 +114,43 @@ class InDoubt:
     def hand_over(self, partitions: Collection[int]) -> None:
         for transaction in [txn for txn in self.flows if partition_of(txn) in partitions]:
             del self.flows[transaction]
+            for backlog in self._backlogs.values():
+                backlog.unasked.pop(transaction, None)
 
     def awaited(self) -> Iterator[tuple[str, str]]:
         """Yield the id of each flow that waits for an answer, with the service that owes it."""
         for check, service, _ in self._receipts.asked.values():
             if check.fenced_off_up_to and check.transaction in self.flows:
                 yield check.transaction, service
+        for services, backlog in self._backlogs.items():
+            yield from product(backlog.unasked, services)
         for txn in self._open.by_id.values():
             # A seal in its first attempt is left out, unless it is slow or has failed.
             seal = txn.delegated
             if seal and (seal.error_code or seal.working or seal.attempt > 1):
                 yield txn.id, seal.step.service
 
-    def _ask(self, stored: StoredTransaction, services: Collection[str]) -> None:
-        transaction = stored.begun.transaction
-        self.flows[transaction] = stored
+    def _ask_next(self, services: tuple[str, ...]) -> None:
+        backlog = self._backlogs[services]
+        while backlog.unasked and len(backlog.asked) < ASKED_MAX:
+            self._ask(next(iter(backlog.unasked)), services)
+
+    def _ask(self, transaction: str, services: tuple[str, ...]) -> None:
+        backlog = self._backlogs[services]
+        del backlog.unasked[transaction]
+        backlog.asked.add(transaction)
         # The numbers of executions rise with the epoch, so this covers those of all earlier shards.
         earlier = first_execution(self._open.epochs[partition_of(transaction)]) - 1
         # `ReceiptChecks` repeats the question until it is answered, and gets the reply itself.
         self._receipts.fence_off(transaction, earlier, services, self._on_answered)
 
     def _on_answered(self, check: ReceiptCheck) -> None:
+        services = tuple(check.databases)
+        self._backlogs[services].asked.discard(check.transaction)
+        self._ask_next(services)
         stored = self.flows.get(check.transaction)
-        if stored is None:
-            # The partition has moved on to yet another shard.
+        if stored is None or check.transaction in self._backlogs[services].unasked:
+            # The partition has moved on to yet another shard, and may have come back since.
             return
         decided = _DECISION.decode(check.decision) if check.decision else None
         if decided is None and check.is_blocked_by_vote and not stored.predates_loss:

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.recovery import in_doubt
 from raytx.orchestrator.core.recovery.in_doubt import records_to_adopt
 from raytx.orchestrator.wire.deciders import Decider
 from raytx.orchestrator.wire.ids import partition_of
@@ -65,6 +66,33 @@ def test_nothing_ends_or_runs_the_flow_however_long_the_decider_is_down():
     assert len(bench.fences) > 1
     assert bench.said(cancel)[0] not in ("ABORTED", "COMMITTED")
     assert bench.core.open_count == 1
+
+
+def test_a_backlog_is_asked_about_a_few_at_a_time_and_keeps_no_caller_waiting(monkeypatch):
+    """Repeating thousands of questions each second would leave no time to answer them."""
+    monkeypatch.setattr(in_doubt, "ASKED_MAX", 2, raising=False)
+    bench = DeciderBench()
+    keys = [f"renew/{number}" for number in range(5)]
+    for key in keys:
+        bench.submit(key, start_ms=bench.now_ms + 1)
+    bench.wait(100)
+    bench.tick(100)
+    bench.submit("late")
+
+    def asked():
+        ids = {fence.transaction for fence in bench.fences}
+        return {key for key in ("k", "late", *keys) if bench.id(key) in ids}
+
+    bench.restart()
+    bench.tick(3_000)
+    assert asked() == {"k", "late"}
+    assert len(dict(bench.core.in_doubt.awaited())) == 7
+    bench.run(bench.core.hurry([bench.id("renew/4")], bench.now_ms))
+    assert asked() == {"k", "late", "renew/4"}
+    for _ in range(7):
+        waiting = bench.core.in_doubt.flows
+        bench.reply(next(one for one in bench.fences if one.transaction in waiting), Status.YES)
+    assert bench.core.in_doubt.flows == {}
 
 
 def test_a_decision_in_the_receipt_is_copied_without_running_the_flows_code():
