@@ -138,6 +138,23 @@ def test_a_cancelled_child_counts_and_a_cancelled_batch_drops_then() -> None:
     assert [ended.outcome(key) for key in ended.started] == ["COMMITTED"] * 2
 
 
+def test_a_redriven_batch_runs_no_child_again_and_reports() -> None:
+    scenario = batch_of([Job(name="a"), Job(name="b", sleep_s=60)])
+    scenario = scenario.cancelled("run/report/batch", after=10 * SECOND)
+    ended = scenario.redriven("run/report/batch", after=100 * SECOND, include=["cancelled"]).run()
+    assert ended.stored("notes") == {"a": 1, "b": 1}
+    assert ended.value("run/report").aborted == {"E_KEY_USED": 2}
+
+
+def test_children_with_one_turn_all_run_through_a_crash() -> None:
+    jobs = [Job(name=f"{number}x") for number in range(12)]
+    scenario = batch_of([*jobs, Job(name="y")], shards=2)
+    ended = scenario.crash("*", "at a stage", nth=12, power=True).run()
+    assert ended.value("run/report").committed == 13
+    assert set(ended.stored("notes").values()) == {1}
+    assert ended.stored(turns.name) == {}
+
+
 def test_outcomes_outlast_the_retention_period_of_a_month_long_batch(monkeypatch) -> None:
     # The batch does not look at "b" until the sleeper before it has ended.
     monkeypatch.setattr("raytx.orchestrator.definitions.batch.CHUNK_MIN", 1)
