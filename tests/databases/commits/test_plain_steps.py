@@ -161,6 +161,7 @@ def test_a_providers_query_is_retried(rig):
 def test_a_hanging_query_is_sent_again_although_its_provider_has_nothing_else(rig):
     class Scores(Service):
         name = "cards"
+        call_ms_max = 1_000
 
         async def query_score(self, call: Call, card: str) -> int:
             keys.append(call.idempotency_key)

@@ -7,7 +7,7 @@ import shlex
 import shutil
 import time
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -37,6 +37,7 @@ from raytx.actors.runtime.providers.key_ages import _RunningClock
 from raytx.cli.main import cli
 from raytx.console.queries import Filters, Queries
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.wire.messages import Kind
 
 HOUR_MS = 3_600_000
 FORGOTTEN = "E_KEY_FORGOTTEN"
@@ -234,9 +235,9 @@ class WalletShop:
         self.run(f"raytx backup {self.data}-backup")
         self.start_from_backup(after_hours)
 
-    def pause_and_pass_hours(self, hours, *, is_down):
+    def pause_and_pass_hours(self, hours, *, is_down, is_ready=lambda: True):
         self.run("raytx pause --service wallet --reason test")
-        until(lambda: not self.has_running_calls())
+        until(lambda: not self.has_running_calls() and is_ready())
         self.pass_hours(hours, is_down=is_down)
         self.run("raytx resume --service wallet")
 
@@ -464,16 +465,61 @@ def test_without_a_time_a_step_is_parked_until_a_deploy_names_the_real_one(shop,
     assert sorted(wallet.effects) == ["commit", "perform", "prepare"]
 
 
+class Gate:
+    """Holds calls back before they are noted as sent. A service makes some during a pause."""
+
+    def __init__(self, shop):
+        self._shop = shop
+        self._is_closed = False
+        self._passing = 0
+
+    @contextmanager
+    def closed(self):
+        self._is_closed = True
+        yield
+        self._is_closed = False
+
+    async def pass_through(self, start, clock, *, has_waited):
+        while self._is_closed and not clock._has_started:
+            await asyncio.sleep(0.01)
+        self._passing += 1
+        try:
+            await start(clock, has_waited=has_waited)
+        finally:
+            self._passing -= 1
+
+    def has_nothing_behind(self):
+        if self._passing:
+            return False
+        with closing(place_at(self._shop.data).read_service("wallet")) as store:
+            noted = store.rows("SELECT kind FROM calls WHERE called_ms > 0")
+        # The note of a prepare that has succeeded stays until the commit is called.
+        return all(kind == Kind.PREPARE for (kind,) in noted)
+
+
+@pytest.fixture
+def gate(shop, monkeypatch):
+    gate = Gate(shop)
+    start = _RunningClock.start
+
+    async def start_at_gate(clock, *, has_waited):
+        await gate.pass_through(start, clock, has_waited=has_waited)
+
+    monkeypatch.setattr(_RunningClock, "start", start_at_gate)
+    return gate
+
+
 @pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
 @pytest.mark.parametrize("is_down", [False, True])
-def test_calls_that_never_left_do_not_age_their_keys(shop, kind, is_down):
+def test_calls_that_never_left_do_not_age_their_keys(shop, gate, kind, is_down):
     wallet.refusing = kind
     for number in range(20):
         shop.client.start(buy, Sale(), key=f"o{number}").answer(WAIT_S)
     until(lambda: wallet.refusals >= 25)
     for _ in range(2):
         # A stop must not cut a call short, whose effect would then be unknown.
-        shop.pause_and_pass_hours(8, is_down=is_down)
+        with gate.closed():
+            shop.pause_and_pass_hours(8, is_down=is_down, is_ready=gate.has_nothing_behind)
         refusals = wallet.refusals
         until(lambda refusals=refusals: wallet.refusals > refusals + 1)
     wallet.refusing = ""

@@ -190,8 +190,13 @@ def test_a_surviving_client_charges_no_card_twice(billing, way, flow, parked) ->
         (work,) = billing.ask("reconcile")["parked"]
         assert work["key"] == parked
         assert f"{work['provider_key']}charge-prepare" in billing_app.charged
-        assert "--not-served" in billing.run("retry", parked, "--json").stdout
-        billing.ask(*work["if_served"]["command"].split()[1:])
+        answer = billing.run("retry", parked, "--json").stdout
+        if flow == "collect":
+            assert "--not-served" in answer
+            billing.ask(*work["if_served"]["command"].split()[1:])
+        else:
+            # The child has the keys of its lost run, so a plain retry is safe.
+            assert caller.lookup(key=parked).applied().answer(WAIT_S).committed
         assert charges() == ["ann/1", "bob/1"]
 
 

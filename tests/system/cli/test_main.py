@@ -109,14 +109,14 @@ def listed(result):
     return [one["transaction"] for one in json.loads(result.stdout)["transactions"]]
 
 
-def test_list_shows_the_newest_first_without_secrets(run, with_transactions):
+def test_list_shows_the_newest_first_with_whole_keys(run, with_transactions):
     result = run("list", "--data", with_transactions, "--json")
     assert listed(result) == [NEWER, OLDER]
     first = json.loads(result.stdout)["transactions"][0]
     assert first["state"] == "committed"
     assert first["saga"] == "open_books"
     assert first["business_key"] == "order-1"
-    assert "tok_key" not in result.stdout
+    assert first["key"] == "tok_key_1"
 
 
 @pytest.mark.parametrize(
