@@ -95,6 +95,7 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         self.writers: list[ActorWriter] = []
         self._watchdogs: list[Watchdog] = []
         self._tables: list[Tables] = []
+        self._log: LogStore | None = None
         self.quarantine: Quarantine | None = None
         # Start from an empty context, so that handlers do not see the caller's context variables.
         self.context = Context()
@@ -140,7 +141,7 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         return _SharedCalls(self._around.calls[service], self._blame)
 
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
-        store = super().open_log(spec, retention_ms)
+        store = self._log = super().open_log(spec, retention_ms)
         self._opened(store.tables)
         return store
 
@@ -196,6 +197,8 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
             writer.own_thread.join(wait_s)
             if writer.own_thread.is_alive():
                 return False
+        if self._log is not None:
+            self._log.close_mark()
         while self._tables:
             # The next owner recovers the store as it would after a crash.
             with suppress(OSError):

@@ -87,6 +87,8 @@ def test_unread_permanent_refusals_are_logged_and_raised(host, tmp_path, caplog,
         assert host.submit("join", {}, key=key).outcome(WAIT_S).committed
     client = pickle.loads(pickle.dumps(host)) if is_copy else connect(tmp_path)
     handles = [client.submit("join", {"number": 1}, key=key) for key in ("read", "missed")]
+    # The error lists the refusals in the order of their arrival.
+    until(handles[1].done)
     client.signal("paid", {}, key="nobody")
     with pytest.raises(DefiniteError):
         handles[0].outcome(WAIT_S)

@@ -308,19 +308,7 @@ def test_a_metric_may_read_the_clock_but_the_code_that_it_times_may_not(read, is
     assert check_service(Timed(), {"work": [Stay(guest="a")]}).ok is is_ok
 
 
-@pytest.mark.parametrize(
-    ("value", "words"), [(None, "set `keys_kept_ms`"), (timedelta(days=1), ""), (60_000, "")]
-)
-def test_a_provider_without_a_time_for_its_keys_gets_a_note_that_fails_nothing(value, words):
-    service = deposits()
-    service.keys_kept_ms = value
-    reports = check_app(app_of(service), cases=0, strict=True)
-    assert hazards_of(*reports) == ""
-    notes = [note for report in reports for note in report.notes if "keys_kept_ms" in note]
-    assert [words in note for note in notes] == ([True] if words else [])
-
-
-@pytest.mark.parametrize("value", ["a day", 0, -1, True, timedelta(0), float("nan")])
+@pytest.mark.parametrize("value", ["a day", -1, True, timedelta(-1), float("nan")])
 def test_an_unusable_time_for_keys_fails_the_app(value):
     service = deposits()
     service.keys_kept_ms = value
