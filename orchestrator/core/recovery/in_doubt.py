@@ -44,7 +44,8 @@ from raytx.orchestrator.wire.records import (
 )
 
 # How many flows are asked about at once, if they have the same deciders.
-ASKED_MAX = 64
+# The commits of running flows share the decider's connection, and wait behind these questions.
+ASKED_MAX = 8
 _DECISION: Final = msgspec.msgpack.Decoder(Decided)
 
 

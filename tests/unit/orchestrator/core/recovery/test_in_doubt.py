@@ -70,7 +70,7 @@ def test_nothing_ends_or_runs_the_flow_however_long_the_decider_is_down():
 
 def test_a_backlog_is_asked_about_a_few_at_a_time_and_keeps_no_caller_waiting(monkeypatch):
     """Repeating thousands of questions each second would leave no time to answer them."""
-    monkeypatch.setattr(in_doubt, "ASKED_MAX", 2, raising=False)
+    monkeypatch.setattr(in_doubt, "ASKED_MAX", 2)
     bench = DeciderBench()
     keys = [f"renew/{number}" for number in range(5)]
     for key in keys:
