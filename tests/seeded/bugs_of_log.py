@@ -321,7 +321,7 @@ LOG: Final = (
     Bug(
         "a load ignores idempotency keys",
         "a lookup of a transaction that has ended finds nothing",
-        (Edit(f"{_LOG_PROCESS}.load", "*log.bound_to(request.keys).values()", ""),),
+        (Edit(f"{_LOG_PROCESS}.load", "*bound.values()", ""),),
     ),
     Bug(
         "a load refuses one large transaction",

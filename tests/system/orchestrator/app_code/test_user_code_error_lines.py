@@ -401,8 +401,6 @@ OPENING = [("sample", {})]
     [
         (lambda: app_of(Purse("commit_hold")), "sweep", 1, "commit_hold"),
         (lambda: app_of(Purse("perform_tell")), "simulator", 1, "perform_tell"),
-        # Every transaction aborts, which breaks no guarantee
-        (lambda: app_of(Purse(), missing), "simulator", 0, "missing"),
         (lambda: app_of(Purse("prepare_hold"), opening=OPENING), "contract", 2, "prepare_hold"),
         (lambda: app_of(Purse("commit_hold"), opening=OPENING), "sweep", 2, "commit_hold"),
         (lambda: app_of(Purse(), missing, opening=OPENING), "simulator", 2, "missing"),
@@ -415,6 +413,12 @@ def test_every_phase_of_raytx_test_prints_the_traceback_at_the_end(
     assert ended.exit_code == exit_code
     _, traceback = (ended.stderr if exit_code == 2 else ended.stdout).split(RAISED)
     assert functions_in(traceback)[0] == first
+
+
+def test_a_test_that_passes_although_every_order_aborts_prints_no_traceback(monkeypatch):
+    ended = raytx_test(path_of(monkeypatch, app_of(Purse(), missing)), "--only", "simulator")
+    assert (ended.exit_code, RAISED in ended.stdout) == (0, False)
+    assert "no order of sample has committed" in ended.stderr
 
 
 def test_the_json_of_raytx_test_has_the_traceback(monkeypatch):
