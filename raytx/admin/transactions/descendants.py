@@ -87,7 +87,7 @@ class Descendants(msgspec.Struct, frozen=True):
         counts = f"{self.open:,} open, {self.parked:,} parked, {self.aborted:,} aborted"
         first = "the first " if self.continues_at else ""
         if any(one.saga == BATCH_FLOW for one in self.listed):
-            counts += "; a batch counts as one"
+            counts += "; a batch counts as one, whatever its children do"
         return f"{first}{plural(self.count, 'descendant')}: {counts}"
 
     def rows(self) -> Iterator[tuple[ChildView, int]]:

@@ -6,7 +6,20 @@ from itertools import count
 import pytest
 from pydantic import BaseModel
 
-from raytx import App, BatchResult, Call, Flow, Refused, Schedule, Service, StepError, Subflow, Tx
+from raytx import (
+    App,
+    BatchResult,
+    Call,
+    Flow,
+    Refused,
+    Schedule,
+    SerializableService,
+    Service,
+    State,
+    StepError,
+    Subflow,
+    Tx,
+)
 from raytx.testing import provider_books
 from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.run_report import last_line, to_json
@@ -38,6 +51,16 @@ class Cards(Service):
         provider_books().release(call.reference, call.idempotency_key)
 
 
+class Members(SerializableService):
+    name = "members"
+
+    def transact_enrol(self, state: State, due: Due) -> None:
+        state["count"] = state.get("count", 0) + 1
+
+    def transact_count(self, state: State, due: Due) -> int:
+        return state.get("count", 0)
+
+
 def flow(name, run, services=(), model=Due, **options):
     return Flow(name=name, input=model, run=run, services=list(services), **options)
 
@@ -65,6 +88,15 @@ def due_on(tick):
 async def idle(tx: Tx, due: Due) -> None: ...
 
 
+async def enrol(tx: Tx, due: Due) -> None:
+    await tx.step("members.enrol", due)
+
+
+async def collect(tx: Tx, due: Due) -> None:
+    if await tx.step("members.count", due):
+        await starting("renew")(tx, due)
+
+
 def billing(kind, *, has_bug):
     cards = Cards()
 
@@ -85,6 +117,8 @@ def billing(kind, *, has_bug):
     async def call(tx: Tx, due: Due) -> None:
         await tx.step(subflow.prepare, due)
 
+    members = Members()
+    collecting = flow("nightly", collect, [members])
     renewal = flow("renew", renew, [cards], Report if kind == "after a batch" else Due)
     subflow = Subflow(do=renewal, undo=None) if kind == "subflow" else None
     run, services, others = {
@@ -95,6 +129,7 @@ def billing(kind, *, has_bug):
         "after a batch": (start_report, [], [flow("idle", idle)]),
         "subflow": (call, [subflow], []),
         "scheduled": (idle, [], []),
+        "started for another flow's work": (enrol, [members], [collecting]),
         "started by a scheduled flow": (idle, [], [flow("nightly", starting("renew"))]),
     }[kind]
     first = flow("first", run, services, example=lambda n: Due(number=n))
@@ -102,8 +137,9 @@ def billing(kind, *, has_bug):
     def books_balance(ended):
         assert ended.captured("cards") == CENTS * len(ended.committed("renew"))
 
-    scheduled = {"scheduled": "renew", "started by a scheduled flow": "nightly"}.get(kind)
-    daily = Schedule("daily", scheduled or "", cron="0 3 * * *", input=due_on)
+    has_nightly = any(one.name == "nightly" for one in others)
+    scheduled = "renew" if kind == "scheduled" else "nightly" if has_nightly else ""
+    daily = Schedule("daily", scheduled, cron="0 3 * * *", input=due_on)
     schedules = [daily] if scheduled else []
     return App(flows=[first, renewal, *others], schedules=schedules, invariants=[books_balance])
 
@@ -133,6 +169,7 @@ KINDS = [
     "subflow",
     "scheduled",
     "started by a scheduled flow",
+    "started for another flow's work",
 ]
 
 
@@ -154,6 +191,13 @@ def test_the_last_line_names_a_started_flow_that_got_no_paths_of_its_own(tested,
     monkeypatch.setattr(crash_sweep, "is_emptied", lambda _: True)
     told = tested(billing("started", has_bug=True))
     assert told["last_line"].startswith("passed, but without faults in renew")
+    assert "renew: no single example has started it" in str(told["notes"])
+
+
+def test_a_finding_shows_no_encoded_input_of_a_batch(tested):
+    (found,) = tested(billing("in a batch", has_bug=True))["violations"]
+    assert "raytx_batch" in found
+    assert "inputs" not in found
 
 
 def test_the_last_line_names_a_flow_with_paths_that_were_not_followed(tested, monkeypatch):
