@@ -287,7 +287,10 @@ def test_a_delay_does_not_count_as_latency(define) -> None:
 
 @pytest.mark.slow
 @either
-def test_a_deadline_that_passes_while_the_work_waits_for_its_trial_aborts_nothing(define) -> None:
+def test_a_deadline_that_passes_while_the_work_waits_for_its_trial_aborts_nothing(
+    define, monkeypatch
+) -> None:
+    monkeypatch.setattr("raytx.orchestrator.core.load.pacing.PACE_FIRST", 64)
     bench = FlowBench(define(), open_max=80)
     keys = [str(number) for number in range(1, 21)]
     bench.silent = {"lock"}
