@@ -211,15 +211,15 @@ PARKED = "parked with E_FAILOVER"
 TOO_LATE = "refused with E_TOO_LATE"
 # Each story ends as its entry "direct" says, except with the kinds that have an entry of their own.
 STORIES = {
-    # A provider leaves raytx no proof of a commit. So the manual forbids these resubmissions, and
-    # the operator must find out whether a cancel is right.
+    # A provider leaves raytx no proof of a commit, but it recognizes the keys of a repeat with the
+    # same input. The operator must find out whether a cancel is right.
     a_lost_paid_order_is_resubmitted: {
         "direct": End(PARKED, 10, 1),
-        "provider": End("committed", 20, 2),
+        "provider": End("committed", 10, 1),
     },
     it_is_resubmitted_after_the_loss_is_closed: {
         "direct": End(PARKED, 10, 1),
-        "provider": End("committed", 20, 2),
+        "provider": End("committed", 10, 1),
     },
     it_is_resubmitted_with_another_input: {
         "direct": End(PARKED, 10, 1),
@@ -240,12 +240,9 @@ STORIES = {
         # A seal comes last, when raytx knows that the order has called no provider. A direct step
         # comes before such calls, so its order waits for an operator, as in the next story.
         "transact": End("committed", 10, 0),
-        "provider": End("committed", 20, 0),
+        "provider": End("committed", 10, 0),
     },
-    it_is_then_retried_as_not_served: {
-        "direct": End("committed", 10, 0),
-        "provider": End("committed", 20, 0),
-    },
+    it_is_then_retried_as_not_served: {"direct": End("committed", 10, 0)},
     a_lost_declined_order_is_resubmitted_and_paid: {"direct": End("committed", 10, 1)},
     a_lost_open_order_is_resubmitted: {"direct": End("committed", 10, 1)},
     # The lost direct step has committed, and only the lost log had the request for its undo. The

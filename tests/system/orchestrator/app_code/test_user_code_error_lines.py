@@ -418,7 +418,8 @@ def test_every_phase_of_raytx_test_prints_the_traceback_at_the_end(
 def test_a_test_that_passes_although_every_order_aborts_prints_no_traceback(monkeypatch):
     ended = raytx_test(path_of(monkeypatch, app_of(Purse(), missing)), "--only", "simulator")
     assert (ended.exit_code, RAISED in ended.stdout) == (0, False)
-    assert "no order of sample has committed" in ended.stderr
+    assert "note: the app's code raised " in ended.stdout
+    assert "has committed" in ended.stderr
 
 
 def test_the_json_of_raytx_test_has_the_traceback(monkeypatch):
