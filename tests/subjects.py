@@ -100,6 +100,7 @@ TESTS = {
         "databases/development/test_plain_steps_checked.py",
         "databases/development/test_raytx_test.py",
         "databases/development/test_real_runs.py",
+        "databases/development/test_real_workers.py",
         "databases/development/test_rival_examples.py",
         "databases/development/test_scratch_databases.py",
         "databases/development/test_verdicts.py",
