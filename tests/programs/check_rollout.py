@@ -59,7 +59,7 @@ main()
 
 
 class Site:
-    """The shop's database, its provider, and a web server of each release that never restarts."""
+    """The shop's database, its provider, and a web server of each release."""
 
     def __init__(self, shell):
         self.shell = shell
@@ -137,6 +137,8 @@ def test_the_shop_rolls_forward_with_exact_books(site, first_ending):
     with repeating(site.customers.visit, CUSTOMERS):
         await_orders(site, active, OLD)
         site.raytx(NEW, "backup ../backup")
+        # As the manual asks, the clients come first, because old ones cannot read converted data.
+        site.customers.leave_first_server()
         for ending in (first_ending, signal.SIGTERM):
             successor = site.start(NEW, "standby")
             assert standby.stop() == 0
@@ -197,8 +199,8 @@ def end(site, instance, ending):
 
 
 def let_the_orders_expire(site):
-    """Every order has left a sleeper, on either release. The old release wakes all of them."""
-    instance = site.start(OLD, "active", [sys.executable, "-c", SIX_DAYS_LATER])
+    """Every order has left a sleeper, on either release. The new release wakes all of them."""
+    instance = site.start(NEW, "active", [sys.executable, "-c", SIX_DAYS_LATER])
     for told in site.customers.orders.values():
         if told.status != "PAID":
             told.status = "CANCELLED"
@@ -213,7 +215,7 @@ def let_the_orders_expire(site):
 
 
 def listed(site, options):
-    return json.loads(site.raytx(OLD, f"list {options} --limit 10000 --json"))["transactions"]
+    return json.loads(site.raytx(NEW, f"list {options} --limit 10000 --json"))["transactions"]
 
 
 def say_the_books(site):

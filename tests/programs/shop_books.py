@@ -107,8 +107,12 @@ class Customers:
         assert answer in {expected, TOO_SLOW}, (path, body, answer)
         return response.is_success
 
+    def leave_first_server(self):
+        self._web_urls = self._web_urls[1:]
+
     def _url(self, path):
-        return self._web_urls[next(self._requests) % len(self._web_urls)] + path
+        urls = self._web_urls
+        return urls[next(self._requests) % len(urls)] + path
 
 
 def mistakes(orders, url, provider):
