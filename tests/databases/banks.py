@@ -83,12 +83,10 @@ class Cards(Service):
     def __init__(self) -> None:
         super().__init__()
         self.calls = []
-        self.keys = []
         self.during = lambda: None
 
     async def prepare_charge(self, call: Call, request: str) -> str | Refused:
         self.calls.append(f"prepare {request}")
-        self.keys.append(call.idempotency_key)
         self.during()
         return Refused("DECLINED") if request == "bad" else request
 

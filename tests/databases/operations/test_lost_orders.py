@@ -73,7 +73,7 @@ def test_a_lost_order_with_a_receipt_is_not_charged_twice(rig, ops, is_closed):
         parked = ops.await_parking()
         assert lost in parked.message
         (work,) = ops.command("reconcile")["parked"]
-        assert rig.cards.keys[0].startswith(work["provider_key"])
+        assert work["provider_key"] == f"{ops.stored().begun.identity}-"
         assert work["due_ms"] <= began_ms_of(lost)
         assert work["if_served"]["command"].startswith("raytx resolve")
         assert ops.operator.retry(["order"], who="me", served=served)[0].done == "done"
