@@ -35,33 +35,41 @@ nav:
       - index.md
       - tutorial/install.md
       - tutorial/how-raytx-works.md
-      - tutorial/choose.md
       - tutorial/first-app.md
       - tutorial/shop.md
       - tutorial/deploy.md
   - Build:
-      - Services:
+      - Basics:
           - how-to/own-databases.md
-          - how-to/django.md
-          - how-to/long-lived-order.md
           - how-to/call-a-provider.md
-          - how-to/final-calls.md
-          - how-to/stripe.md
-          - how-to/mysql.md
-          - how-to/http-service.md
+          - how-to/wait-for-approval.md
+          - how-to/test.md
       - Flows:
           - how-to/write-a-flow.md
-          - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md
           - how-to/batches.md
+          - how-to/final-calls.md
+      - Databases:
+          - how-to/long-lived-order.md
+          - how-to/existing-code.md
+          - how-to/django.md
+          - how-to/mysql.md
+      - Providers:
+          - how-to/charge-at-once.md
+          - how-to/provider-limits.md
+          - how-to/stripe.md
+          - how-to/http-service.md
       - Clients:
           - how-to/submit.md
+          - how-to/clients.md
+          - how-to/embed.md
           - how-to/serve-http.md
           - how-to/queues.md
           - how-to/change-feed.md
       - Development:
           - how-to/develop.md
-          - how-to/test.md
+          - how-to/simulator.md
+          - how-to/fakes.md
       - Several databases:
           - how-to/several-databases.md
           - how-to/web-services.md
@@ -114,7 +122,7 @@ nav:
       - reference/web-protocol.md
       - reference/storage.md
       - reference/example-shop.md
-      - reference/older-styles.md
+      - reference/other-styles.md
       - reference/glossary.md
   - Contributing:
       - contributing/index.md

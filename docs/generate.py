@@ -76,7 +76,7 @@ GUIDES: Final = {
     "POSITION_LOST": "how-to/change-feed.md#start-from-an-export",
     "UNAUTHORIZED": "how-to/serve-http.md#control-access",
     "FINGERPRINT": "explanation/isolation.md#reruns",
-    "BUILDER_FAILED": "reference/older-styles.md#declare-a-saga",
+    "BUILDER_FAILED": "reference/other-styles.md#declare-a-saga",
     "STORE_REFUSED": "how-to/recover.md",
     "FAILOVER": "how-to/recover.md",
 }

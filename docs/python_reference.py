@@ -49,7 +49,7 @@ SECTIONS: Final = {
     "HTTP API": "serve.create_app serve.Token serve.ray_serve_app serve.error_response",
     "Web middleware": "raytx_web.Join raytx_web.after_commit",
     "Operators": "Operator TransactionQuery TransactionSummary",
-    "Older styles": "Saga Step Context AbortReason RollbackOrder SqlService",
+    "Other styles": "Saga Step Context AbortReason RollbackOrder SqlService",
     "Advanced": """InvariantViolation FaultSettings LedgerRow testing.check_service
         testing.ContractReport testing.Finding testing.Rule testing.Workload testing.sweep
         testing.SweepReport testing.explore testing.Explored testing.Simulator testing.Options

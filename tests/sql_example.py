@@ -1,4 +1,4 @@
-"""The files of docs/reference/older-styles.md, and a schema for an app's own tables."""
+"""The files of docs/reference/other-styles.md, and a schema for an app's own tables."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import psycopg
 
 from raytx.orchestrator.storage.postgres.url import find_url
 
-PAGE = (Path(__file__).parents[1] / "docs/reference/older-styles.md").read_text()
+PAGE = (Path(__file__).parents[1] / "docs/reference/other-styles.md").read_text()
 FILES = dict(re.findall(r"```\w+\n(?:#|--) (\S+)\n(.*?)```", PAGE, re.DOTALL))
 
 

@@ -1,4 +1,4 @@
-"""The app of docs/reference/older-styles.md, under the name used there, for actors to import."""
+"""The app of docs/reference/other-styles.md, under the name used there, for actors to import."""
 
 from sql_example import FILES
 

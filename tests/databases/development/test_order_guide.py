@@ -136,7 +136,7 @@ def test_the_guide_s_command_starts_its_own_server(url, tmp_path):
 
 
 def test_the_bug_of_the_guide_is_reported_as_shown(default_server, url, tmp_path):
-    page = (ROOT / "docs/how-to/test.md").read_text()
+    page = (ROOT / "docs/how-to/simulator.md").read_text()
     (tmp_path / "purchase.py").write_text(patched(EXAMPLES["purchase"], page))
     words = [*command("raytx test purchase:purchase --only"), "--postgres", default_server.url]
     program = [sys.executable, "-m", "raytx.cli.main", *words[1:]]

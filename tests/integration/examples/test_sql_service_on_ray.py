@@ -1,4 +1,4 @@
-"""The example of docs/reference/older-styles.md on Ray: as shown, and killed under load."""
+"""The example of docs/reference/other-styles.md on Ray: as shown, and killed under load."""
 
 from __future__ import annotations
 

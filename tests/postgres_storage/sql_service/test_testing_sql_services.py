@@ -21,7 +21,7 @@ from raytx.testing import Options, Rule, Simulator, Workload, check_app
 from raytx.testing.databases.scratch_database import PREFIX, scratch_database
 from raytx.testing.simulation.stores.postgres_storage import scratch_schema
 
-PAGE = (Path(__file__).parents[3] / "docs/reference/older-styles.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/reference/other-styles.md").read_text()
 SCHEMA, SOURCE = (
     re.search(rf"{first_line}\n(.*?)```", PAGE, re.DOTALL)[1]
     for first_line in ("-- stock.sql", "# warehouse.py")

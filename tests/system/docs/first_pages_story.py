@@ -18,7 +18,7 @@ from manual_reader import Reader
 from manual_shell import Shell
 from raytx.testing.postgres_server import PostgresServer
 
-PAGES = ("install", "how-raytx-works", "choose", "first-app", "shop", "deploy")
+PAGES = ("install", "how-raytx-works", "first-app", "shop", "deploy")
 USER = pwd.getpwnam("daemon")
 
 
