@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from raytx.loadgen.clients.arrival_file import Recorded, read_recorded
+from raytx.loadgen.tables.cells import NS
 from raytx.loadgen.tables.table import READ_ERRORS, TableError, TableFormat
-from raytx.loadgen.tables.times import NS
 from raytx.orchestrator.errors import invalid_input
 
 RATE_MAX: Final = 1_000_000

@@ -11,31 +11,27 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from decimal import ROUND_HALF_EVEN, Decimal
 from enum import StrEnum
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, QUANTITY_MAX
-from raytx.loadgen.tables.numbers import COMMA, AmbiguousError
+from raytx.loadgen.tables.cells import AmbiguousError, Numbers
 from raytx.loadgen.tables.table import (
+    ENCODING_EXAMPLES,
     READ_ERRORS,
     Table,
     TableError,
     TableFormat,
     TableRow,
-    check_text,
-    counts_up,
-    has_width,
-    is_empty,
-    is_missing,
-    open_tables,
+    open_table,
     plain_name,
 )
-from raytx.loadgen.tables.times import is_date
 from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
@@ -50,7 +46,11 @@ COLUMNS: Final[Mapping[str, Sequence[str]]] = {
     "Country": (),
 }
 _REQUIRED = list(COLUMNS)[:-1]
-_NUMBERS = frozenset({"Quantity", "UnitPrice"})
+# How R, SQL, pandas and spreadsheets write a missing value.
+_MISSING = frozenset(
+    {"", "na", "n/a", "#n/a", "nan", "none", "nil", "<na>", "nat"}
+    | {"null", "\\n", "(null)", "[null]", "<null>"}
+)
 UNKNOWN_COUNTRY = "Unspecified"
 BAD_ROWS_SHOWN = 5
 # In a file sorted by invoice, an order's lines are at most this many orders apart.
@@ -157,16 +157,15 @@ def read_trace(
             opened.
     """
     form = form or TableFormat()
+    names = set(map(plain_name, chain(COLUMNS, *COLUMNS.values(), form.columns.values())))
     sorter: _Sorter | None = None
     try:
-        with open_tables(path, form) as tables:
-            header = _find_header(tables, form)
-            sorter = _Sorter(header, form, skip_bad=skip_bad)
-            for row in header.table.rows():
-                if row.line > header.line and not is_empty(row):
-                    sorter.add(row)
-                    if orders_max is not None and sorter.has_whole(orders_max):
-                        break
+        with open_table(path, form, names) as table:
+            sorter = _Sorter(table, _positions(table.header, form), skip_bad=skip_bad)
+            for row in table.rows:
+                sorter.add(row)
+                if orders_max is not None and sorter.has_whole(orders_max):
+                    break
     except FileNotFoundError:
         raise invalid_input(f"trace: there is no file {path}") from None
     except TableError as error:
@@ -178,51 +177,23 @@ def read_trace(
     return sorter.trace
 
 
-@dataclass(frozen=True, slots=True)
-class _Header:
-    """The header's line number, and the position of each of `COLUMNS` (-1 if it is absent)."""
-
-    table: Table
-    line: int
-    width: int
-    at: tuple[int, ...]
-
-    def rows(self) -> Iterator[TableRow]:
-        return (row for row in self.table.head if row.line > self.line and not row.problem)
-
-
-def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
-    """Find the sheet that has the required columns, so `--column` can select a sheet too."""
-    found: list[_Header] = []
-    nearest: tuple[list[str], TableRow] | None = None
-    for table in tables:
-        for row in table.head:
-            at = tuple(_position(row.cells, name, form.columns.get(name)) for name in COLUMNS)
-            missing = [name for name, place in zip(_REQUIRED, at, strict=False) if place < 0]
-            if not missing:
-                found.append(_with_row_names(_Header(table, row.line, len(row.cells), at)))
-                break
-            if nearest is None or len(missing) < len(nearest[0]):
-                nearest = missing, row
-    if len(found) > 1:
-        names = " and ".join(header.table.name for header in found)
-        raise TableError(f"there are orders in {names}: choose one with --sheet")
-    return found[0] if found else _no_header(nearest)
-
-
-def _no_header(nearest: tuple[list[str], TableRow] | None) -> NoReturn:
+def _positions(header: TableRow, form: TableFormat) -> list[int]:
+    """Return the position of each of `COLUMNS`, or -1 for an optional column that is absent."""
+    found = [_position(header.cells, name, form.columns.get(name)) for name in COLUMNS]
+    missing = [name for name, place in zip(_REQUIRED, found, strict=False) if place < 0]
+    if not missing:
+        return found
     needed = ", ".join(_REQUIRED)
-    if nearest is None:
+    if not header.cells:
         raise TableError(f"it is empty; it needs a header naming {needed}")
-    missing, row = nearest
-    if len(missing) == len(_REQUIRED):
+    if missing == _REQUIRED:
         raise TableError(
-            f"it has no header that names the columns {needed}; it begins with "
-            f"{','.join(row.cells)[:80]!r}"
+            f"it has no header that names the columns {needed}; line {header.line} is "
+            f"{','.join(header.cells)[:80]!r}: add a header, or map each name with --column"
         )
     raise TableError(
-        f"the header (line {row.line}) has no column {missing[0]} among "
-        f"{', '.join(filter(None, row.cells))[:200]}: name the column to use with --column "
+        f"the header (line {header.line}) has no column {missing[0]} among "
+        f"{', '.join(filter(None, header.cells))[:200]}: name the column to use with --column "
         f"{missing[0]}=NAME"
     )
 
@@ -238,31 +209,18 @@ def _position(cells: Sequence[str], name: str, chosen: str | None) -> int:
     return next((plain.index(each) for each in names if each in plain), -1)
 
 
-def _with_row_names(header: _Header) -> _Header:
-    """Shift the column positions if R wrote a first column of row numbers without a header."""
-    rows = list(header.rows())
-    if not rows or {len(row.cells) for row in rows} != {header.width + 1} or not counts_up(rows):
-        return header
-    return replace(
-        header,
-        width=header.width + 1,
-        at=tuple(place + 1 if place >= 0 else place for place in header.at),
-    )
-
-
 class _Sorter:
-    def __init__(self, header: _Header, form: TableFormat, *, skip_bad: bool) -> None:
+    def __init__(self, table: Table, at: Sequence[int], *, skip_bad: bool) -> None:
         self.trace = Trace([], [])
         self._skip_bad = skip_bad
-        self._width = header.width
-        self._at = header.at
-        self._cells = _Cells(header, form)
+        self._at = at
+        self._cells = _Cells(table.numbers)
         self._orders: dict[str, Basket] = {}
         # Reuse one object for equal lines, because ten years of orders have four million lines and
         # most are duplicates.
         self._line = lru_cache(_CACHE)(Line)
         self._notes: dict[str, CreditNote] = {}
-        self._sequence = _Sequence(header)
+        self._sequence = _Sequence(table.header.cells, at)
 
     def add(self, row: TableRow) -> None:
         self.trace.rows += 1
@@ -297,8 +255,6 @@ class _Sorter:
             raise _BadRowError(row.problem)
         cells = row.cells
         invoice_at, sku_at, quantity_at, price_at, customer_at, country_at = self._at
-        if len(cells) != self._width and not has_width(cells, self._width):
-            raise _BadRowError(f"{len(cells)} cells, but the header has {self._width}")
         invoice = _name("InvoiceNo", cells[invoice_at])
         sku = _name("StockCode", cells[sku_at]).upper()
         quantity = self._cells.quantity(cells[quantity_at])
@@ -340,19 +296,26 @@ class _Sorter:
 class _Sequence:
     """Detects from the first row of each order whether a file is sorted by invoice."""
 
-    def __init__(self, header: _Header) -> None:
+    def __init__(self, names: Sequence[str], at: Sequence[int]) -> None:
         self._orders = 0
         self._fallen = 0
         self._invoice = 0
-        self._cells: Sequence[str] = [""] * header.width
-        self._changes = dict.fromkeys(_columns_of_lines(header), 0)
+        self._cells: Sequence[str] = [""] * len(names)
+        invoice, *_, customer, country = at
+        # Sorting the file by a column that may differ within an order would scatter its lines.
+        self._of_lines = [
+            place
+            for place, name in enumerate(map(plain_name, names))
+            if place not in (invoice, customer, country) and not name.endswith(("date", "time"))
+        ]
+        self._changes: Counter[int] = Counter()
 
     def add(self, invoice: int, cells: Sequence[str]) -> None:
         self._orders += 1
         if invoice < self._invoice:
             self._fallen += 1
-        for at in self._changes:
-            if cells[at] != self._cells[at]:
+        for at in self._of_lines:
+            if cells[at] != self._cells[at] and not _is_missing(cells[at]):
                 self._changes[at] += 1
         self._invoice = invoice
         self._cells = cells
@@ -368,19 +331,6 @@ class _Sequence:
             out_of_sequence <= self._orders * _OUT_OF_SEQUENCE_MAX
             and min(self._changes.values(), default=0) >= self._orders * _CHANGES_MIN
         )
-
-
-def _columns_of_lines(header: _Header) -> Iterator[int]:
-    """Yield the columns that may differ within an order.
-
-    Sorting the file by such a column would scatter the lines of an order.
-    """
-    invoice, *of_lines, customer, country = header.at
-    yield from of_lines
-    first = next((row.cells for row in header.rows() if not is_empty(row)), [])
-    for at, cell in enumerate(first[: header.width]):
-        if at not in (invoice, customer, country) and not is_missing(cell) and not is_date(cell):
-            yield at
 
 
 def _skip_reason(
@@ -400,12 +350,8 @@ def _skip_reason(
 class _Cells:
     """Parses cells, and caches the results for frequent cells."""
 
-    def __init__(self, header: _Header, form: TableFormat) -> None:
-        self._numbers = header.table.numbers(form)
-        for name, place in zip(COLUMNS, header.at, strict=True):
-            if name in _NUMBERS:
-                cells = (row.cells[place] for row in header.rows() if place < len(row.cells))
-                self._numbers.learn(cells, whole=name == "Quantity")
+    def __init__(self, numbers: Numbers) -> None:
+        self._numbers = numbers
         self.quantity = lru_cache(_CACHE)(self._quantity)
         self.pence = lru_cache(_CACHE)(self._pence)
 
@@ -422,9 +368,9 @@ class _Cells:
     def _pence(self, text: str) -> int:
         number = self._number("UnitPrice", text)
         if number is None:
-            example = "2,55" if self._numbers.decimal == COMMA else "2.55"
             raise _BadRowError(
-                f"{text[:40]!r} is not an amount in pounds such as {example}", "UnitPrice"
+                f"{text[:40]!r} is not an amount in pounds with the table's decimal mark",
+                "UnitPrice",
             )
         pence = int((number * 100).to_integral_value(ROUND_HALF_EVEN))
         if abs(pence) > AMOUNT_MINOR_MAX:
@@ -435,28 +381,32 @@ class _Cells:
 
     def _number(self, column: str, text: str) -> Decimal | None:
         try:
-            return self._numbers.read(text, whole=column == "Quantity")
+            return self._numbers.read(text)
         except AmbiguousError as error:
             raise TableError(f"column {column}: {error}") from None
-        except ValueError:
-            return None
 
 
 @lru_cache(_CACHE)
 def _name(column: str, text: str) -> str:
     """Return an invoice or product code, without the ".0" that numeric tools add (536365.0)."""
-    try:
-        text = check_text(text.strip())
-    except ValueError as error:
-        raise _BadRowError(str(error), column) from None
-    found = _WHOLE.fullmatch(text)
-    return found[1] if found else text
+    if "\N{REPLACEMENT CHARACTER}" in text:
+        raise _BadRowError(
+            f"{text[:40]!r} is not UTF-8: give the file's encoding with --encoding, such as "
+            f"{ENCODING_EXAMPLES}",
+            column,
+        )
+    found = _WHOLE.fullmatch(text.strip())
+    return found[1] if found else text.strip()
+
+
+def _is_missing(cell: str) -> bool:
+    return cell.strip().lower() in _MISSING
 
 
 @lru_cache(_CACHE)
 def _customer(text: str) -> str:
     found = _CUSTOMER.fullmatch(text.strip())
-    if not found and not is_missing(text):
+    if not found and not _is_missing(text):
         raise _BadRowError(f"{text[:40]!r} is not a number of at most 12 digits", "CustomerID")
     return found[1] if found else ""
 
@@ -465,7 +415,7 @@ def _customer(text: str) -> str:
 def _country(text: str) -> str:
     country = _name("Country", text)
     # "NA" is Namibia's code, not a missing value.
-    return UNKNOWN_COUNTRY if is_missing(country) and country != "NA" else country
+    return UNKNOWN_COUNTRY if _is_missing(country) and country != "NA" else country
 
 
 class Return(NamedTuple):

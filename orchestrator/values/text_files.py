@@ -1,8 +1,13 @@
 """Reads the files that users name, in whichever Unicode encoding their editor has chosen."""
 
+import bz2
+import gzip
+import io
 import json
+import lzma
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 BYTE_ORDER_MARK: Final = "\ufeff"
 # The limit for files that people write by hand, such as a file of tokens.
@@ -13,6 +18,11 @@ _COMPRESSIONS: Final = {
     b"\xfd7zXZ": "xz",
     b"PK\x03\x04": "zip",
     b"\x28\xb5\x2f\xfd": "zstd",
+}
+_DECOMPRESSORS: Final[dict[str, Callable[[Any], Any]]] = {
+    "gzip": gzip.open,
+    "bzip2": bz2.open,
+    "xz": lzma.open,
 }
 
 
@@ -53,3 +63,10 @@ def encoding_of(head: bytes) -> str:
 def compression_of(head: bytes) -> str:
     """Return the compression format that a file's first bytes indicate, or "" if none."""
     return next((name for mark, name in _COMPRESSIONS.items() if head.startswith(mark)), "")
+
+
+def decompressed(file: Any) -> io.BufferedReader:
+    """Return the content of a buffered file, which may be compressed with gzip, bzip2 or xz."""
+    unpack = _DECOMPRESSORS.get(compression_of(file.peek(8)))
+    content: io.BufferedReader = file if unpack is None else io.BufferedReader(unpack(file))
+    return content

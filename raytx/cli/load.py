@@ -20,9 +20,8 @@ from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors, reserve_st
 from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
 from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
-from raytx.loadgen.tables.numbers import MARKS, DecimalMark
+from raytx.loadgen.tables.cells import DecimalMark, TimeUnit
 from raytx.loadgen.tables.table import TableFormat, plain_name
-from raytx.loadgen.tables.times import DateOrder, TimeUnit
 from raytx.loadgen.workloads.online_retail_csv import COLUMNS
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.definitions.settings import Transport
@@ -41,7 +40,7 @@ DURATION_S = 10.0
 BOUND_MS = 100.0
 STEP_WARM_UP_S = 1.0
 _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
-TABLES = "Format of --trace and --arrivals, where it cannot be detected"
+TABLES = "Format of --trace and --arrivals"
 # These options are passed to `LoadPlan` unchanged.
 _UNPARSED = (
     *("data", "workload", "serializable", "flow", "orders", "concurrency", "processes", "shards"),
@@ -192,9 +191,13 @@ class LoadCommand:
     decimal: Annotated[DecimalMark | None, Option(help="Decimal mark.", rich_help_panel=TABLES)] = (
         None
     )
-    date_order: Annotated[
-        DateOrder | None,
-        Option(help="Field order of dates such as 03/04/05.", rich_help_panel=TABLES),
+    date_format: Annotated[
+        str | None,
+        Option(
+            metavar="FORMAT",
+            help="Format of dates, such as '%d/%m/%Y %H:%M'; default: ISO 8601.",
+            rich_help_panel=TABLES,
+        ),
     ] = None
     time_unit: Annotated[
         TimeUnit | None, Option(help="Unit of numeric times.", rich_help_panel=TABLES)
@@ -273,14 +276,14 @@ class LoadCommand:
     def _table_format(self) -> TableFormat:
         table = TableFormat(
             encoding=self.encoding,
-            decimal=None if self.decimal is None else MARKS[self.decimal],
-            date_order=self.date_order,
+            decimal=self.decimal,
+            date_format=self.date_format,
             time_unit=self.time_unit,
             sheet=self.sheet,
             columns=parse_columns(self.column or []),
         )
         if table != TableFormat() and self.trace is None and self.arrivals is None:
-            options = "--encoding, --decimal, --date-order, --time-unit, --sheet and --column"
+            options = "--encoding, --decimal, --date-format, --time-unit, --sheet and --column"
             raise invalid_input(f"{options} describe a table: also give --trace or --arrivals")
         return table
 

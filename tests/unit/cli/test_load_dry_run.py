@@ -97,7 +97,7 @@ def test_text_from_a_file_is_not_treated_as_markup(tmp_path):
 
 def test_a_dry_run_reports_how_the_arrivals_were_interpreted(tmp_path):
     path = tmp_path / "arrivals.csv"
-    path.write_text("at,Bestellungen\n03/04/2011 10:00,5\n03/04/2011 10:01,7\n")
+    path.write_text("at,Bestellungen\n2011-04-03 10:00,5\n2011-04-03 10:01,7\n")
     shown = json.loads(tell(tmp_path, "--arrivals", path, "--json").stdout)
     assert shown["orders"] == 2
     assert shown["arrivals"] == {"count": 2, "duration_s": 60.0, "rate_per_s": 0.033333}

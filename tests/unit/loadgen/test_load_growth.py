@@ -6,7 +6,6 @@ from raytx.loadgen.checker.isolation import VersionCheck
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.clients.history import ClientCall, History, Read, RecordedOperation
-from raytx.loadgen.tables import table, times
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.storage.place import Loss
@@ -81,21 +80,3 @@ def test_checking_many_failovers_scales_linearly():
         return settle
 
     assert growth(prepare, 10) < LINEAR
-
-
-def test_reading_lines_with_unclosed_quotes_scales_linearly(monkeypatch):
-    monkeypatch.setattr(table, "_ROW_LINES_MAX", 5)
-
-    def prepare(count):
-        def split():
-            found = table.split_rows(['536365","85123A","6\n'] * count, ",")
-            assert [row.line for row in found if row.problem] == list(range(1, count + 1))
-
-        return split
-
-    assert growth(prepare, 30) < LINEAR
-
-
-def test_a_long_cell_is_not_searched_for_a_time_of_day(monkeypatch):
-    monkeypatch.setattr(times, "_CLOCK", None)
-    assert not times.is_date("0,5" + "," * 16_384)

@@ -10,9 +10,8 @@ from datetime import datetime, timedelta
 import pytest
 
 from raytx.loadgen.clients.arrivals import NS, read_arrivals
-from raytx.loadgen.tables.numbers import COMMA, POINT
+from raytx.loadgen.tables.cells import DecimalMark, TimeUnit
 from raytx.loadgen.tables.table import TableFormat
-from raytx.loadgen.tables.times import DateOrder, TimeUnit
 from raytx.orchestrator.errors import DefiniteError
 from unit.loadgen.workbook_file import write_workbook
 
@@ -60,56 +59,31 @@ PER_MINUTE = {
     "an offset": counted("%Y-%m-%d %H:%M+02:00"),
     "PostgreSQL's times": counted("%Y-%m-%d %H:%M:%S+00"),
     "SQL Server's times": counted("%Y-%m-%d %H:%M:%S.0000000 +01:00"),
-    "BigQuery's times": counted("%Y-%m-%d %H:%M:%S UTC"),
     "a comma before the milliseconds": counted("%Y-%m-%d %H:%M:%S,000", separator=";"),
-    "HTTP's dates": counted('"%a, %d %b %Y %H:%M:%S GMT"'),
-    "year, month, day with slashes": counted("%Y/%m/%d %H:%M"),
     "compact dates": counted("%Y%m%dT%H%M"),
-    "day first": counted("%d/%m/%Y %H:%M"),
-    "month first, twelve hours": counted("%m/%d/%Y %I:%M %p"),
-    "days with points, of two digits": counted("%d.%m.%y %H:%M"),
-    "names of months": counted("%d %b %Y %H:%M:%S"),
-    "names of months, short": counted("%d-%b-%y %H:%M"),
-    "digits only": counted("%Y%m%d%H%M%S"),
-    "digits only, no seconds": counted("%Y%m%d%H%M"),
-    "a web server's dates": counted("%d/%b/%Y:%H:%M:%S +0100"),
-    "a change of the offset": counted("%d/%b/%Y:%H:%M:%S +0100").replace(
-        "23:02:00 +0100", "20:32:00 -0130"
-    ),
+    "a change of the offset": counted("%Y-%m-%d %H:%M+01:00").replace("23:02+01:00", "20:32-01:30"),
     "day and time apart": counted("%Y-%m-%d,%H:%M", "date,time,requests"),
-    "day and time apart, other names": counted("%d.%m.%Y,%H:%M", "Tag,Uhrzeit,requests"),
     "day and time apart, behind a name": counted("web,%Y%m%d,%H:%M", "host,date,time,requests"),
-    "the day before the whole time": counted("%Y-%m-%d,%Y-%m-%d %H:%M", "day,minute,requests"),
+    "the day before the whole time": counted("%Y-%m-%d,%Y-%m-%d %H:%M", "day,time,requests"),
     "a date in the title": "Exported,2024-01-31\n" + counted(),
     "a date as the title": "2024-01-31,\n" + counted(),
     "numbers below the title": "Orders,\nRows,5\nShops,2\n" + counted(),
-    "an empty column of events": counted("%Y-%m-%d %H:%M,", "minute,events,requests"),
     "title above": "Shop,\n,\n" + counted(),
     "details above": "Source,web\nRows,5\n" + counted(),
     "groups above the names": counted(header="When,What\nminute,requests"),
     "pandas' index": "".join(
         f"{at - 1 if at else ''},{line}\n" for at, line in enumerate(counted().splitlines())
     ),
-    "R's row names": '"minute"\t"requests"\n'
-    + "".join(
-        f'"{at}"\t{line}\n' for at, line in enumerate(counted(separator="\t").splitlines()[1:], 1)
-    ),
     "counts first": "".join(
         ",".join(line.split(",")[::-1]) + "\n" for line in counted().splitlines()
     ),
     "another name of the count": counted(header="minute,Orders"),
-    "other columns": "".join(
-        f"{line},{'status' if not at else 200}\n" for at, line in enumerate(counted().splitlines())
-    ),
-    "thousands": counted(counts=['"1,200"' if count == 1_200 else count for count in COUNTS]),
-    "thousands with points": counted(
-        counts=["1.200" if count == 1_200 else count for count in COUNTS], separator=";"
-    ),
+    "other columns": counted("%Y-%m-%d %H:%M,200", "time,status,requests"),
     "whole numbers with a point": counted(counts=[f"{count}.0" for count in COUNTS]),
     "whole numbers with a comma": counted(
         counts=[f"{count},00" for count in COUNTS], separator=";"
     ),
-    "missing values in another column": counted("%Y-%m-%d %H:%M,<NA>", "minute,p99,requests"),
+    "missing values in another column": counted("%Y-%m-%d %H:%M,<NA>", "time,p99,requests"),
     "empty rows": counted().replace("\n", "\n,\n") + ",\n \n",
     "a separator at each row's end": counted().replace("\n", ",\n"),
     "gzip": gzip.compress(counted().encode()),
@@ -126,6 +100,35 @@ def test_every_file_format_gives_the_same_arrivals(tmp_path, form):
     assert seconds(read_arrivals(save(tmp_path, PER_MINUTE[form]))) == expected
 
 
+@pytest.mark.parametrize(
+    "form",
+    [
+        "%Y-%m-%d %H:%M:%S UTC",
+        "%a, %d %b %Y %H:%M:%S GMT",
+        "%Y/%m/%d %H:%M",
+        "%d/%m/%Y %H:%M",
+        "%m/%d/%Y %I:%M %p",
+        "%d.%m.%y %H:%M",
+        "%y-%m-%d %H:%M",
+        "%Y%m%d%H%M%S",
+        "%d/%b/%Y:%H:%M:%S +0100",
+        "%H:%M",
+    ],
+)
+def test_a_date_that_is_not_in_iso_8601_needs_its_format(tmp_path, form):
+    path = save(tmp_path, counted(form, "time,requests", ";"))
+    with pytest.raises(DefiniteError, match=r"row 2: .*--date-format"):
+        read_arrivals(path)
+    found = read_arrivals(path, form=TableFormat(date_format=form))
+    assert list(found.starts_ns) == [minute * 60 * NS for minute in range(len(COUNTS))]
+
+
+@pytest.mark.parametrize("form", ["%Y", "%d %d", "%Q"])
+def test_a_wrong_date_format_is_refused(tmp_path, form):
+    with pytest.raises(DefiniteError, match=r"row 2: .* does not match --date-format"):
+        read_arrivals(save(tmp_path, counted()), form=TableFormat(date_format=form))
+
+
 def test_a_workbook_gives_the_same_arrivals_as_a_text_file(tmp_path):
     book = write_workbook(
         tmp_path / "a.xlsx",
@@ -138,7 +141,6 @@ def test_a_workbook_gives_the_same_arrivals_as_a_text_file(tmp_path):
     "content",
     [
         "at;path\n1,25;/a\n2,5;/b\n2,5;/c\n10,125;/d\n",
-        "when\n1,25\n2,5\n2,5\n10,125\n",
         "1.25\n2.5\n2.5\n10.125\n",
         "time_ms\n1250\n2500\n2500\n10125\n",
         "ts (us)\n1250000\n2500000\n2500000\n10125000\n",
@@ -147,16 +149,7 @@ def test_a_workbook_gives_the_same_arrivals_as_a_text_file(tmp_path):
         ",seconds\n3,1.25\n6,2.5\n7,2.5\n11,10.125\n",
         "Unnamed: 0,t\n9,1.25\n2,2.5\n7,2.5\n1,10.125\n",
         "id,time_ms\n101,1250\n102,2500\n103,2500\n104,10125\n",
-        "index,when\n3,10:00:01.25\n6,10:00:02.5\n7,10:00:02.5\n11,10:00:10.125\n",
-        "request_id,arrival_time\n1,1.25\n2,2.5\n3,2.5\n4,10.125\n",
-        "OrderID,createdAt\n7,1.25\n9,2.5\n12,2.5\n13,10.125\n",
-        "X,when\n1,10:00:01.25\n2,10:00:02.5\n3,10:00:02.5\n4,10:00:10.125\n",
-        ",time,time_ms\n0,1.25,12\n1,2.5,11\n2,2.5,14\n3,10.125,9\n",
-        # The index column contains the times.
-        ",time_ms\n1.25,12\n2.5,11\n2.5,14\n10.125,9\n",
-        ",date\n1.25,2011-03-28\n2.5,2011-03-28\n2.5,2011-03-28\n10.125,2011-03-28\n",
-        ",status\n1.25,ok\n2.5,ok\n2.5,ok\n10.125,ok\n",
-        "10:00:01.25\n10:00:02.5\n10:00:02.5\n10:00:10.125\n",
+        ",time,latency_ms\n0,1.25,12\n1,2.5,11\n2,2.5,14\n3,10.125,9\n",
         '"t"\n"1.25"\n"2.5"\n"2.5"\n"10.125"\n',
         "t\n1.25e0\n2.5E0\n2.5\n1.0125e+1\n",
     ],
@@ -169,17 +162,12 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
     ("content", "message", "choice", "last_s"),
     [
         (
-            "when,n\n03/04/2011 10:00,1\n04/04/2011 10:00,1\n",
-            "'03/04/2011 10:00' are ambiguous.*--date-order dmy or mdy",
-            {"date_order": DateOrder.DAY_FIRST},
+            "time\n03/04/05\n04/04/05\n",
+            "'03/04/05' is not a time.*--date-format",
+            {"date_format": "%d/%m/%y"},
             86_400,
         ),
-        (
-            "when,n\n03/04/2011 10:00,1\n04/04/2011 10:00,1\n",
-            "--date-order",
-            {"date_order": DateOrder.MONTH_FIRST},
-            31 * 86_400,
-        ),
+        ("time\n03/04/05\n04/04/05\n", "--date-format", {"date_format": "%m/%d/%y"}, 31 * 86_400),
         (
             "ts\n1300000000000\n1300000001500\n",
             "'1300000000000' is too large for seconds.*--time-unit",
@@ -187,35 +175,30 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
             1.5,
         ),
         (
-            "day\n40630.5\n40630.5006944444\n",
-            r"'40630\.5' looks like a spreadsheet's date.*--time-unit",
+            "date\n40630.5\n40630.5006944444\n",
+            r"'40630\.5' may be seconds or a spreadsheet's date.*--time-unit",
             {"time_unit": TimeUnit.DAYS},
             60,
         ),
         (
             "at;size\n1.125;3\n2.250;3\n",
             r"row 2: '1\.125' may be 1\.125 or 1125: pass --decimal",
-            {"decimal": POINT},
+            {"decimal": DecimalMark.POINT},
             1.125,
         ),
-        ("at;size\n1.125;3\n2.250;3\n", "--decimal", {"decimal": COMMA}, 1_125),
+        ("at;size\n1.125;3\n2.250;3\n", "--decimal", {"decimal": DecimalMark.COMMA}, 1_125),
+        ('t,count\n0,"1,200"\n1,5\n', "--decimal", {"decimal": DecimalMark.POINT}, 1),
         (
             "2011-03-28 10:00,5\n2011-03-28 10:01,5\n",
-            "it has no header: put a line such as time,requests above '2011",
+            "add a header such as time,count if it has none; the columns are '2011",
             None,
             None,
         ),
-        (
-            "app,when\na,10:00\nb,10:01\norders,soon\na,10:03\nb,10:04\n",
-            "row 4: 'soon'",
-            None,
-            None,
-        ),
-        ("date,time\n2011-03-28,23:59\n2011-03-29,\n", "row 3: '' is not a time", None, None),
-        ("0,5\n60,7\n", "it has no header", None, None),
+        ("date,time\n2011-03-28,23:59\n2011-03-29,\n", "row 3: '2011-03-29 ' is not", None, None),
+        ("0,5\n60,7\n", "add a header", None, None),
         (
             "size,arrived,left\n5,2011-03-28,2011-03-29\n5,2011-03-29,2011-03-29\n",
-            "time column is ambiguous.*--column time=NAME",
+            "name its time column with --column time=NAME",
             {"columns": {"time": "Arrived"}},
             86_400,
         ),
@@ -225,25 +208,22 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
             {"columns": {"count": "calls"}},
             None,
         ),
-        (
-            "second,requests\n0,5,19\n60,5,20\n",
-            "row 2: it has 3 cells, but the header has 2: if the numbers contain",
-            None,
-            None,
-        ),
-        ("t,n\n0,5\n1,2,3\n", "row 3: it has 3 cells, but the header has 2", None, None),
-        ("a,b\nc,d\n", "no column of times", None, None),
-        ('t,hits\n0,"5\n1,5\n2,5\n', "row 2: it has a quotation mark", None, None),
+        ("second,requests\n0,5,19\n60,5,20\n", "row 2: 3 cells, but the header has 2", None, None),
+        ("t,n\n0,5\n1,2,3\n", "row 3: 3 cells, but the header has 2", None, None),
+        ("a,b\nc,d\n", "--column time=NAME", None, None),
+        ('t,hits\n0,"5\n1,5\n2,5\n', "line 2 has a quotation mark", None, None),
         ("t,hits\n0,5\n1,NA\n2,5\n", "row 3: 'NA' is not a number of arrivals", None, None),
         ("t,hits\n(s),(n)\n0,5\n1,5\n", r"row 2: '\(s\)' is not a time", None, None),
         ("t,count\n0,\n1,\n", "row 2: '' is not a number of arrivals", None, None),
         ("t,requests\n0,NA\n1,NA\n", "row 2: 'NA' is not a number of arrivals", None, None),
-        ("t,hits\n", "no rows below its header", None, None),
+        ("t,hits\n", "at least two rows", None, None),
         ("t\n0\n90000\n", "it spans 90,000 s.*--duration", {}, 90_000),
         ("t,hits\n0,9000\n0.001,9000\n", "it has 9,000,000 arrivals a second.*--rate", {}, None),
         ("t\nnan\n1\n2\n", "row 2: 'nan' is not a time", None, None),
         ("when\nsoon\n1\n2\n", "row 2: 'soon' is not a time", None, None),
-        ("a,b\nc,d\n1,2\n2,2\n", "lines 1 and 2 may both be the header", None, None),
+        ("time,events\n0,login\n1,order\n", "'login' is not a number.*rename", None, None),
+        ("t\n0\n1e30\n", "row 3: its time or count is out of range", None, None),
+        ("t\n-9e9\n9e9\n", "its times span centuries", None, None),
         ("t,n\n0,5\n,7\n2,5\n", "row 3: '' is not a time", None, None),
     ],
 )
@@ -256,20 +236,6 @@ def test_an_ambiguous_format_is_refused_until_an_option_settles_it(
     if choice is not None:
         found = read_arrivals(path, duration_s=10.0, form=TableFormat(**choice))
         assert last_s is None or found.starts_ns[-1] / NS == pytest.approx(last_s, abs=0.01)
-
-
-def test_the_order_of_day_and_month_is_not_required_if_it_makes_no_difference(tmp_path):
-    assert seconds(read_arrivals(save(tmp_path, "t\n03/04/2011 10:00\n03/04/2011 10:05\n"))) == [
-        0.0,
-        300.0,
-    ]
-    # The 13th cannot be a month, which resolves the order for the earlier rows.
-    assert (
-        read_arrivals(
-            save(tmp_path, "t\n11/04/2011\n12/04/2011\n13/04/2011\n"), duration_s=9.0
-        ).span_ns
-        == 2 * 86_400 * NS
-    )
 
 
 def test_numeric_columns_that_are_not_used_as_counts_are_reported(tmp_path):
@@ -288,47 +254,32 @@ def test_numeric_columns_that_are_not_used_as_counts_are_reported(tmp_path):
     )
 
 
-def test_the_first_column_is_the_default_time_column_and_the_choice_is_reported(tmp_path):
-    found = read_arrivals(save(tmp_path, "elapsed,begun\n0.5,2011-03-28\n1.5,2011-03-28\n"))
-    assert seconds(found) == [0.0, 1.0]
-    assert "--column time=begun" in found.notes[0]
-    assert seconds(read_arrivals(save(tmp_path, "time,events\n0,login\n1,order\n"))) == [0.0, 1.0]
-    # Times never decrease, so the column of sizes is not taken for times.
-    assert seconds(read_arrivals(save(tmp_path, "size,begun\n9,10:00:01\n5,10:00:03\n"))) == [
-        0.0,
-        2.0,
-    ]
-
-
-@pytest.mark.parametrize(
-    "header",
-    [
-        "order,timestamp",
-        "size,time_ms",
-        ",elapsed",
-        "id,elapsed",
-        "user,arrival_time",
-        "Kunde,Zeit",
-    ],
-)
-def test_a_note_names_any_other_column_that_may_hold_the_time(tmp_path, header):
-    found = read_arrivals(save(tmp_path, f"{header}\n3,0.5\n7,1.5\n"))
-    assert f"--column time={header.partition(',')[2]}" in found.notes[0]
-
-
 @pytest.mark.parametrize(
     "content",
     [
-        "date,time\n2011-03-28,23:59\n2011-03-29,00:01\n",
-        # Dates with a midnight time, as databases export them.
-        "date,time\n2011-03-28 00:00:00.000,23:59\n2011-03-29 00:00:00.000,00:01\n",
-        "date,time\n3/28/2011 0:00,23:59\n3/29/2011 0:00,0:01\n",
-        "date,time\n3/28/2011 12:00:00 AM,23:59\n3/29/2011 12:00:00 AM,0:01\n",
-        "time,date\n11:59 PM,03/28/2011\n12:01 AM,03/29/2011\n",
+        "Row ID,Order ID,Order Date\n1,A-1,2026-03-14\n2,A-2,2026-03-01\n",
+        "Row ID\n1\n2\n",
+        "Row ID,count\n1,5\n2,5\n",
+        "minute,hits\n0,5\n1,5\n",
+        "Kunde,Zeit\n3,0.5\n7,1.5\n",
+        "time,time_ms\n3,0.5\n7,1.5\n",
+        "left,came\n2026-03-01,2026-03-01\n2026-03-02,2026-03-02\n",
     ],
 )
-def test_day_and_time_in_two_columns_are_combined(tmp_path, content):
-    found = read_arrivals(save(tmp_path, content))
+def test_the_time_column_is_never_guessed(tmp_path, content):
+    with pytest.raises(DefiniteError, match="--column time="):
+        read_arrivals(save(tmp_path, content))
+
+
+@pytest.mark.parametrize(
+    ("content", "form"),
+    [
+        ("date,time\n2011-03-28,23:59\n2011-03-29,00:01\n", None),
+        ("time,date\n11:59 PM,03/28/2011\n12:01 AM,03/29/2011\n", "%m/%d/%Y %I:%M %p"),
+    ],
+)
+def test_day_and_time_in_two_columns_are_combined(tmp_path, content, form):
+    found = read_arrivals(save(tmp_path, content), form=TableFormat(date_format=form))
     assert seconds(found) == [0.0, 120.0]
     assert list(found.notes) == []
 
@@ -344,31 +295,10 @@ def test_a_duration_column_is_not_mistaken_for_the_time_of_day(tmp_path):
     assert list(read_arrivals(path, duration_s=9.0).starts_ns) == [0, 86_400 * NS]
 
 
-@pytest.mark.parametrize(
-    ("content", "note"),
-    [
-        (
-            "date,hour,hits\n2011-03-28,22,5\n2011-03-28,23,5\n2011-03-29,0,5\n",
-            "same time in 'date'",
-        ),
-        ("date,hour\n2011-03-28,22\n2011-03-28,23\n2011-03-29,0\n", "same time in 'date'"),
-        ("hour,minute,hits\n1,0,5\n1,30,5\n2,0,5\n", "same time in 'hour'"),
-        ("minute,hits\n0,5\n1,5\n", "'minute' is read as seconds"),
-        ("date,stay\n2011-03-28,0:05\n2011-03-28,0:02\n2011-03-29,0:03\n", "same time in 'date'"),
-        ("left,came\n10:00:05,10:00:01\n10:00:06,10:00:03\n", "--column time=came"),
-        (",time_ms\n0,120\n60,130\n", "not from the index"),
-        (",requests,time_ms\n0,5,120\n60,7,130\n", "--column time=time_ms"),
-        ("time,events\n0,\n1,\n", "one arrival, since 'events' has no numbers"),
-        ("time,hits\n0,NA\n1,NA\n", "one arrival, since 'hits' has no numbers"),
-    ],
-)
-def test_every_guess_is_reported(tmp_path, content, note):
-    assert note in " ".join(read_arrivals(save(tmp_path, content), duration_s=9.0).notes)
-
-
-def test_an_explicit_time_column_is_not_reported_as_a_guess(tmp_path):
-    path = save(tmp_path, "a,b\n0.5,1.5\n1.5,3.5\n")
-    assert not read_arrivals(path, form=TableFormat(columns={"time": "a"})).notes
+def test_counts_that_share_a_time_are_reported(tmp_path):
+    path = save(tmp_path, "date,hour,hits\n2011-03-28,22,5\n2011-03-28,23,5\n2011-03-29,0,5\n")
+    (note,) = read_arrivals(path, duration_s=9.0).notes
+    assert "rows with the same time arrive at once" in note
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t", "|"])
@@ -385,7 +315,7 @@ def test_a_duration_too_short_for_any_arrival_is_refused(tmp_path, duration_s):
 
 def day_numbers(decimals, step_s=60):
     rows = [f"{35_983 + (61_200 + at * step_s) / 86_400:.{decimals}f},5" for at in range(3)]
-    return "\n".join(["begun,requests", *rows, ""])
+    return "\n".join(["time,requests", *rows, ""])
 
 
 @pytest.mark.parametrize(
@@ -393,21 +323,17 @@ def day_numbers(decimals, step_s=60):
 )
 def test_a_spreadsheets_rounded_day_numbers_are_not_read_as_seconds(tmp_path, decimals, step_s):
     path = save(tmp_path, day_numbers(decimals, step_s))
-    with pytest.raises(DefiniteError, match=r"column 'begun': .* spreadsheet's date.*unit days"):
+    with pytest.raises(DefiniteError, match=r"row 2: .* spreadsheet's date.*unit days"):
         read_arrivals(path)
     found = read_arrivals(path, duration_s=10.0, form=TableFormat(time_unit=TimeUnit.DAYS))
     assert found.starts_ns[-1] / NS == pytest.approx(2 * step_s, abs=86_400 / 10**decimals + 0.01)
     assert not found.notes
 
 
-@pytest.mark.parametrize("content", [day_numbers(0, 86_400), day_numbers(3, 90_000)])
-def test_numbers_that_may_be_days_or_seconds_since_midnight_get_a_note(tmp_path, content):
-    path = save(tmp_path, content)
-    found = read_arrivals(path)
-    assert found.starts_ns[-1] / NS == pytest.approx(2, abs=0.1)
-    (note,) = found.notes
-    assert note.endswith("if they are a spreadsheet's dates, pass --time-unit days")
-    assert not read_arrivals(path, form=TableFormat(time_unit=TimeUnit.SECONDS)).notes
+def test_numbers_that_may_be_days_are_seconds_if_the_user_says_so(tmp_path):
+    path = save(tmp_path, day_numbers(0, 86_400))
+    found = read_arrivals(path, form=TableFormat(time_unit=TimeUnit.SECONDS))
+    assert found.starts_ns[-1] == 2 * NS
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t"])

@@ -177,12 +177,7 @@ def cost(read, path):
         pytest.param(read_arrivals, arrivals_text, id="arrivals"),
     ],
 )
-def test_reading_time_grows_linearly_with_the_rows_and_memory_stays_small(
-    tmp_path, monkeypatch, read, write
-):
-    # Otherwise detecting the format from the first lines would cost more than reading all the
-    # others.
-    monkeypatch.setattr("raytx.loadgen.tables.table.HEAD_LINES", 10)
+def test_reading_time_grows_linearly_with_the_rows_and_memory_stays_small(tmp_path, read, write):
     rows = many(150, lines=20)
     # Read once to warm up the caches.
     read(save(tmp_path, write(rows[:30])))
@@ -209,28 +204,17 @@ def test_an_endless_line_is_refused_without_being_kept(tmp_path, read, before):
     assert peak < 16 * table.LINE_CHARS_MAX
 
 
-def test_the_format_is_detected_from_few_lines_if_they_are_long(tmp_path):
-    path = tmp_path / "wide.csv"
-    path.write_text(("x" * 500_000 + "\n") * 20)
-    with table.open_tables(path, table.TableFormat()) as (first, *_):
-        assert len(first.head) == 5
-        assert sum(1 for _ in first.rows()) == 20
-
-
 def test_a_workbook_or_archive_past_its_limits_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(table, "WORKBOOK_BYTES_MAX", 10_000)
     monkeypatch.setattr(table, "UNPACKED_WORKBOOK_BYTES_MAX", 50_000)
     with zipfile.ZipFile(tmp_path / "unpacked", "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr("[Content_Types].xml", " " * 50_001)
+        archive.writestr("xl/workbook.xml", "")
     with zipfile.ZipFile(tmp_path / "at most", "w") as archive:
         archive.writestr("[Content_Types].xml", " " * 10_001)
-    nested = b"1\n"
-    for _ in range(5):
-        nested = gzip.compress(nested)
-    (tmp_path / "compressed more").write_bytes(nested)
     for path in tmp_path.iterdir():
         with (
             pytest.raises(table.TableError, match=path.name),
-            table.open_tables(path, table.TableFormat()),
+            table.open_table(path, table.TableFormat(), ()),
         ):
             pass

@@ -12,7 +12,7 @@ import zipfile
 
 import pytest
 
-from raytx.loadgen.tables.numbers import COMMA, POINT
+from raytx.loadgen.tables.cells import DecimalMark
 from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.baskets import Line
 from raytx.loadgen.workloads.online_retail_csv import UNKNOWN_COUNTRY, Skipped, read_trace
@@ -88,9 +88,6 @@ FORMS = {
     ),
     "exponents": text(column(5, lambda price: f"{float(price):.6e}")),
     "currency": text(column(5, lambda price: f"£{price}")),
-    "minus behind, in brackets": text(
-        column(3, lambda units: f"({units[1:]})" if units[0] == "-" else units)
-    ),
     "numbers that pandas took for floats": text(
         column(
             6,
@@ -134,9 +131,6 @@ FORMS = {
         ]
     ),
     "pandas' index": text([[str(at), *row] for at, row in enumerate(ROWS)], ["", *HEADER]),
-    "R's row names, without a name": text(
-        [[str(at), *row] for at, row in enumerate(ROWS, 1)], quote=True
-    ),
     "old Mac's line ends": text(end="\r"),
     "all in quotes": text(quote=True),
     "gzip": gzip.compress(text().encode()),
@@ -162,13 +156,8 @@ NOT_NEEDED = {
     "a line break": described('"TWO, OR\nTHREE, OR FOUR"'),
     "Unicode's line ends": described("TWO\u2028THREE\x85FOUR\x0c"),
     "inches, not in quotes": described('FRAME 7" WIDE'),
-    "inches behind a backslash, as R and Spark write them": described(r'"FRAME 7\" WIDE"'),
-    "the same at the cell's end": described(r'"FRAME, 7\""'),
     "a backslash at the cell's end": described('"FRAME, WIDE\\"'),
     "JSON": described('"{""gift"": true, ""tags"": [""a"", ""b""]}"'),
-    "JSON as MySQL writes it": described(r'"{\"gift\": true, \"tags\": []}"').replace(
-        ",,", r",\N,"
-    ),
     "dates of no known kind": text(column(4, lambda _: "13. März")),
     "dates that may begin with day or month": text(column(4, lambda _: "03/04/11")),
     "no dates": text(column(4, lambda _: "")),
@@ -224,7 +213,7 @@ def test_a_workbook_may_hold_numbers_as_text(tmp_path, expected):
     )
     mixed = [
         ["700001", "10002", "", 4, "", price, 14001, "France"]
-        for price in (1.234, "0,85", "2,5", 1)
+        for price in ("0,85", 1.234, "2,5", 1)
     ]
     trace = read_trace(write_workbook(tmp_path / "b.xlsx", Orders=[HEADER, *mixed]), skip_bad=True)
     assert [line.unit_price_minor for line in trace.baskets[0].lines] == [85, 250, 100]
@@ -234,7 +223,7 @@ def test_a_workbook_may_hold_numbers_as_text(tmp_path, expected):
 def test_a_sheet_must_be_chosen_if_two_sheets_have_orders(tmp_path, expected):
     sheets = {"Year 1": [HEADER, *map(typed, ROWS)], "Year 2": [HEADER, typed(ROWS[0])]}
     book = write_workbook(tmp_path / "orders.xlsx", **sheets)
-    with pytest.raises(DefiniteError, match=r"sheet 'Year 1' and sheet 'Year 2'.*--sheet"):
+    with pytest.raises(DefiniteError, match=r"sheets 'Year 1', 'Year 2'.*--sheet"):
         read_trace(book)
     assert found(book, form=TableFormat(sheet="Year 1")) == expected
     with pytest.raises(
@@ -258,12 +247,12 @@ def test_a_pipe_can_be_read(tmp_path, expected):
         (
             text(column(5, lambda _: "1.234"), separator=";"),
             r"UnitPrice: '1\.234' may be 1\.234 or 1234.*--decimal",
-            {"decimal": COMMA},
+            {"decimal": DecimalMark.COMMA},
         ),
         (
             text(column(5, lambda _: "1,234")),
             r"UnitPrice: '1,234' may be 1234 or 1\.234.*--decimal",
-            {"decimal": POINT},
+            {"decimal": DecimalMark.POINT},
         ),
         (
             text(column(7, lambda _: "Österreich")).encode("cp1250"),
@@ -295,13 +284,16 @@ def test_an_ambiguous_format_is_refused_until_an_option_settles_it(
     ("content", "message"),
     [
         (text()[len(",".join(HEADER)) + 1 :], "it has no header that names the columns InvoiceNo"),
-        (zipped("a.csv", "x").replace(b"__MACOSX", b"__macosx"), "archive of 2 files"),
+        (zipped("a.csv", "x").replace(b"__MACOSX", b"__macosx"), "nor an archive of one file"),
         (b"\x28\xb5\x2f\xfd" + bytes(20), "zstd"),
-        (b"\xd0\xcf\x11\xe0" + bytes(600), "workbook that cannot be read"),
+        (b"\xd0\xcf\x11\xe0" + bytes(600), "neither a readable workbook"),
+        (described(r'"FRAME 7\" WIDE"'), r"line 2 of the file\), not CSV .* quotation marks"),
+        (text([[str(at), *row] for at, row in enumerate(ROWS)]), "9 cells, but the header has 8"),
+        (text(column(3, lambda _: "(6)")), r"Quantity: '\(6\)' is not a whole number"),
         (gzip.compress(b"x" * 5_000, mtime=0)[:30], "cannot be read from its start"),
     ],
 )
-def test_a_file_that_is_not_a_table_is_refused_with_the_cause(tmp_path, content, message):
+def test_an_unreadable_file_is_refused_with_the_cause(tmp_path, content, message):
     with pytest.raises(DefiniteError, match=message):
         read_trace(save(tmp_path, content))
 
@@ -315,7 +307,6 @@ def test_an_unknown_encoding_is_refused(tmp_path):
     "opened",
     [
         '700009,22326,"LUNCH BOX,1,2011-03-16 12:00:00,4.95,14002,Norway',
-        '700009,22326,"LUNCH BOX" BLUE,1,2011-03-16 12:00:00,4.95,14002,Norway',
         '"700009,22326,LUNCH BOX,1,2011-03-16 12:00:00,4.95,14002,Norway',
         '700009,22326,LUNCH BOX,1,2011-03-16 12:00:00,4.95,14002,"Norway',
         '700009,"22326,LUNCH BOX,1,2011-03-16 12:00:00,4.95,14002,Norway',
@@ -330,15 +321,7 @@ def test_an_unknown_encoding_is_refused(tmp_path):
         '"700010","22326","LUNCH BOX","1","2011-03-16 12:00:00","4.95","14002","Norway"',
     ],
 )
-def test_an_unclosed_quote_affects_only_its_own_row(tmp_path, opened, last):
+def test_an_unclosed_quote_never_hides_the_following_rows(tmp_path, opened, last):
     path = save(tmp_path, f"{text()}{opened}\n{text(ROWS * 20, ROWS[0])}{last}\n")
-    trace = read_trace(path, skip_bad=True)
-    assert trace.skipped[Skipped.BAD_ROW] == 1
-    assert trace.rows == len(ROWS) + 1 + 1 + len(ROWS) * 20 + 1
-    assert [trace.baskets[at].invoice for at in range(len(trace.baskets))] == [
-        "700001",
-        "700004",
-        "700010",
-    ]
-    with pytest.raises(DefiniteError, match=r"row 6 \(line 7 of the file\)"):
-        read_trace(path)
+    with pytest.raises(DefiniteError, match="line 7 has a quotation mark that is never closed"):
+        read_trace(path, skip_bad=True)

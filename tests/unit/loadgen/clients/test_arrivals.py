@@ -115,12 +115,12 @@ def test_poisson_arrivals_are_ascending_and_end_on_time():
         ("time\n1\n1\n", "the same time"),
         ("time\n2\n1\n", "row 3: it is earlier"),
         ("time\n1\nx\n", "row 3"),
-        ("t,count\n1,2\n2,-1\n", "-1 is not a valid number"),
+        ("t,count\n1,2\n2,-1\n", "'-1' is not a number of arrivals"),
         ("t,count\n1,2\n2\n", "row 3"),
         ("t,count\n0,1000000000\n1000,1000000000\n", "lower --rate"),
         ("t,count\n0,0\n1,0\n", "no arrivals"),
         ("time\n1\n\n1.5\n0.5\n", "row 5: it is earlier"),
-        ("time\n1\n" + "x" * 140_000, "row 3: 'x+' is not a time"),
+        ("time\n1\n" + "x" * 100_000, "row 3: 'x+' is not a time"),
     ],
 )
 def test_a_malformed_arrival_file_is_refused(tmp_path, text, message):
