@@ -130,7 +130,7 @@ def elapsed_reader(numbers: Numbers, unit: TimeUnit | None, first: str) -> Calla
 
     The unit is seconds by default, unless the `first` time leaves that in doubt.
     """
-    start = numbers.read(first) or 0
+    start = numbers.read(first) or Decimal(0)
     if unit is None and abs(start) >= _SECONDS_MAX:
         raise ValueError(
             f"{first!r} is too large for seconds: pass --time-unit ms, us or ns, or --date-format "

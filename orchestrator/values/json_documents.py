@@ -1,7 +1,6 @@
 """JSON input and output: parses documents, reads them into models, and writes models as JSON.
 
-A file of any length, in any Unicode encoding, is parsed one document at a time. Anything that the
-JSON standard leaves undefined (a repeated member, NaN) is an error that names the line and member.
+Anything that the JSON standard leaves undefined, such as a repeated member or NaN, is an error.
 A parsed document keeps the exact digits of its numbers in special objects, so convert the document
 with `read_model` or `exact_input`.
 
@@ -11,17 +10,16 @@ is its root value.
 
 from __future__ import annotations
 
-import codecs
-import io
 import json
 import math
+import re
 from base64 import b64encode
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from decimal import Decimal
 from functools import cache
 from itertools import islice
-from typing import IO, Any, NamedTuple
+from typing import Any, NoReturn
 
 from pydantic import BaseModel
 from pydantic_core import PydanticCustomError, SchemaSerializer, ValidationError, to_jsonable_python
@@ -29,25 +27,19 @@ from pydantic_core.core_schema import plain_serializer_function_ser_schema
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_deeper
-from raytx.orchestrator.values.plain import field_name, parts_of
+from raytx.orchestrator.values.plain import parts_of
 from raytx.orchestrator.values.readers import fail_fast_reader, input_reader
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, has_type, is_node, schema_of
-from raytx.orchestrator.values.text_files import compression_of, encoding_of
+from raytx.orchestrator.values.text_files import encoding_of
 from raytx.orchestrator.values.value_types import INT_MAX, INT_MIN, Secret
 
 DOCUMENT_CHARS_MAX = 64 * 1024 * 1024
 # A parsed value takes up to a hundred times the memory of its text, and a list or object the most.
 VALUES_MAX = 1_000_000
 COLLECTIONS_MAX = 250_000
-_CHUNK_BYTES = 256 * 1024
-# Whitespace includes the byte-order mark, which appears between documents in concatenated files,
-# and U+001E, which RFC 7464 puts before each document.
-_SPACE = " \t\n\ufeff\x1e"
-# The length of the longest token that a chunk boundary can split: -Infinity, or an escaped
-# surrogate pair.
-_TOKEN_CHARS = 12
-_SHOWN_CHARS = 20
+_SPACE = " \t\r\n"
+_STRING = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
 # This is Python's own limit for integers, whose conversion takes quadratic time.
 _NUMBER_CHARS_MAX = 4_300
 # In a document with this many values or more, not all validation errors are collected.
@@ -59,35 +51,20 @@ _AS_BASE64 = plain_serializer_function_ser_schema(
 )
 
 
-class Document(NamedTuple):
-    """A parsed value, and the line on which it begins (counted from 1)."""
-
-    line: int
-    value: Any
-
-
-def read_documents(stream: IO[bytes]) -> Iterator[Document]:
-    """Yield the documents of a file in UTF-8, -16 or -32; each element of a list is a document."""
-    text = _Text(stream)
-    while first := text.next():
-        if first == "[":
-            yield from _items(text)
-        elif first == ",":
-            raise _invalid_json(
-                text.line, "there is a comma between two documents: put all of them between [ and ]"
-            )
-        else:
-            yield Document(text.line, text.value())
-
-
 def read_document(data: bytes) -> Any:
-    """Parse exactly one document, or raise E_INVALID_INPUT or E_TOO_LARGE."""
-    text = _Text(io.BytesIO(data))
-    if not text.next():
-        raise _invalid_json(text.line, "the input contains no JSON")
-    value = text.value()
-    if more := text.next():
-        raise _invalid_json(text.line, f"there is extra text after the document: {more!r}")
+    """Parse exactly one document in UTF-8, -16 or -32, or raise E_INVALID_INPUT or E_TOO_LARGE."""
+    try:
+        text = data.decode(encoding_of(data))
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise invalid_json(line, "it is not valid UTF-8: save the file as UTF-8") from None
+    start = len(text) - len(text.lstrip(_SPACE))
+    if start == len(text):
+        raise invalid_json(1, "the input contains no JSON")
+    value, end = parse_at(text, 1, start)
+    if more := text[end:].lstrip(_SPACE):
+        line = text.count("\n", 0, -len(more)) + 1
+        raise invalid_json(line, f"there is extra text after the document: {more[0]!r}")
     return value
 
 
@@ -103,7 +80,7 @@ def read_plain(data: bytes) -> Any:
     """Like `read_document`, but with ordinary floats, for settings that need no exact digits."""
     document = read_document(data)
     if is_deeper(document):
-        raise _invalid_json(1, "it is nested too deeply")
+        raise invalid_json(1, "it is nested too deeply")
     return _with_floats(document, lambda part: isinstance(part, _Spelled | _Precise))
 
 
@@ -314,196 +291,69 @@ def _redacted(form: Any, source: Any, name: str) -> Any:
     return form
 
 
-def _items(text: _Text) -> Iterator[Document]:
-    first_line = text.line
-    text.skip()
-    while (first := text.next()) != "]":
-        if not first:
-            raise _invalid_json(
-                first_line, "the list that begins here is never closed: the file is cut off"
-            )
-        yield Document(text.line, text.value())
-        following = text.next()
-        if following == ",":
-            text.skip()
-            if text.next() == "]":
-                raise _invalid_json(text.line, "not JSON: remove the comma before the ]")
-        elif following not in ("]", ""):
-            raise _invalid_json(text.line, f"not JSON: a comma is missing before {following!r}")
-    text.skip()
-
-
-class _Text:
-    """The characters of a stream, with only the current document kept in memory."""
-
-    def __init__(self, stream: IO[bytes]) -> None:
-        self._stream = stream
-        self._ended = False
-        head = stream.read(_CHUNK_BYTES)
-        if compression := compression_of(head):
-            raise _invalid_json(1, f"not JSON: it is compressed with {compression}: unpack it")
-        self._encoding = encoding_of(head)
-        # Treat a carriage return as a line end, as editors do. This is safe, because a JSON string
-        # cannot contain a raw carriage return.
-        self._decoder = io.IncrementalNewlineDecoder(
-            codecs.getincrementaldecoder(self._encoding)(), translate=True
-        )
-        self._text = ""
-        self._at = 0
-        self.line = 1
-        # The first value that the parser accepts but JSON forbids, with the reason.
-        self._invalid: tuple[Any, str] | None = None
-        self._scanner = json.JSONDecoder(
-            object_pairs_hook=self._object, parse_constant=self._constant, parse_float=self._float
-        )
-        self._decode(head)
-
-    def next(self) -> str:
-        """Return the next non-space character without consuming it, or "" at the end."""
-        while True:
-            at = self._at
-            while at < len(self._text) and self._text[at] in _SPACE:
-                at += 1
-            self._advance(at)
-            if at < len(self._text):
-                return self._text[at]
-            if not self._read_more():
-                return ""
-
-    def skip(self) -> None:
-        self._advance(self._at + 1)
-
-    def value(self) -> Any:
-        while True:
-            self._invalid = None
-            try:
-                value, end = self._scanner.raw_decode(self._text, self._at)
-            except json.JSONDecodeError as error:
-                if not self._ended and self._may_be_cut(error):
-                    self._read_more()
-                    continue
-                raise self._not_json(error) from None
-            except RecursionError:
-                raise _invalid_json(self.line, "it is nested too deeply") from None
-            except ValueError as error:
-                # Python refuses numbers of thousands of digits.
-                raise _invalid_json(self.line, f"not JSON: {error}") from None
-            if (
-                not self._ended
-                and end == len(self._text)
-                and isinstance(value, int | float | Decimal)
-            ):
-                self._read_more()
-                continue
-            if self._invalid:
-                invalid, problem = self._invalid
-                raise _invalid_json(self.line, f"{_path_to(invalid, value)}{problem}")
-            self._check_parts(end)
-            self._advance(end)
-            return value
-
-    def _advance(self, to: int) -> None:
-        self.line += self._text.count("\n", self._at, to)
-        self._at = to
-
-    def _read_more(self) -> bool:
-        """Drop the consumed characters and read more; return False at the end of the stream."""
-        self._text = self._text[self._at :]
-        self._at = 0
-        if len(self._text) > DOCUMENT_CHARS_MAX:
-            raise _invalid_json(
-                self.line, f"a document has more than {DOCUMENT_CHARS_MAX} characters: split it"
-            )
-        before = len(self._text)
-        self._check_parts(before)
-        while len(self._text) == before and not self._ended:
-            self._decode(self._stream.read(max(_CHUNK_BYTES, before)))
-        return len(self._text) > before
-
-    def _check_parts(self, end: int) -> None:
-        """Refuse the current document if it has too many parts, given its text up to `end`."""
-        if end - self._at <= COLLECTIONS_MAX:
-            return
-        collections = 0
-        commas = 0
-        for piece in _outside_strings(self._text[self._at : end]):
-            collections += piece.count("[") + piece.count("{")
-            commas += piece.count(",")
-        if collections > COLLECTIONS_MAX or commas >= VALUES_MAX:
-            raise DefiniteError(
-                ErrorCode.TOO_LARGE,
-                f"line {self.line}: a document may have at most {VALUES_MAX} values, and "
-                f"{COLLECTIONS_MAX} lists and objects: split it",
-            )
-
-    def _decode(self, data: bytes) -> None:
-        self._ended = not data
-        try:
-            self._text += self._decoder.decode(data, final=self._ended)
-        except UnicodeDecodeError as error:
-            good = error.object[: error.start].decode(self._encoding, "ignore")
-            line = self.line + self._text.count("\n", self._at) + good.count("\n")
-            raise _invalid_json(
-                line,
-                f"byte 0x{error.object[error.start]:02x} is not valid "
-                f"{self._encoding.removesuffix('-sig').upper()}: save the file as UTF-8",
-            ) from None
-
-    def _may_be_cut(self, error: json.JSONDecodeError) -> bool:
-        return (
-            error.msg.startswith("Unterminated string")
-            or error.pos >= len(self._text) - _TOKEN_CHARS
-        )
-
-    def _not_json(self, error: json.JSONDecodeError) -> DefiniteError:
-        line = self.line + self._text.count("\n", self._at, error.pos)
-        if error.pos == self._at:
-            found = self._text[self._at :].partition("\n")[0][:_SHOWN_CHARS]
-            return _invalid_json(
-                line,
-                "not JSON: expected an object {...}, a list [...] or text in double quotes, "
-                f"found {found!r}",
-            )
-        if error.pos >= len(self._text):
-            return _invalid_json(
-                self.line, "not JSON: the value that begins here is incomplete: the file is cut off"
-            )
-        column = error.pos - self._text.rfind("\n", 0, error.pos)
-        return _invalid_json(
-            line, f"not JSON: column {column}: {_REMEDIES.get(error.msg, error.msg)}"
-        )
-
-    def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) != len(pairs):
-            counts = Counter(name for name, _ in pairs)
-            twice = clipped(next(name for name in counts if counts[name] > 1), ECHO_CHARS_MAX)
-            self._note(found, f'an object has "{twice}" twice: remove one')
-        return found
-
-    def _constant(self, name: str) -> object:
-        invalid = object()
-        self._note(invalid, f"{name} is not a JSON number: write null, or leave the member out")
-        return invalid
-
-    def _note(self, invalid: Any, problem: str) -> None:
-        self._invalid = self._invalid or (invalid, problem)
-
-    def _float(self, digits: str) -> float | Decimal:
-        value = float(digits)
-        if len(digits) > _NUMBER_CHARS_MAX:
-            problem = "long"
-        elif math.isinf(value):
-            problem = "large"
-        elif not value and digits.lower().partition("e")[0].strip("-0."):
-            problem = "small"
+def parse_at(text: str, first_line: int, start: int) -> tuple[Any, int]:
+    """Parse the document at `start` of a text that begins on `first_line`, and return its end."""
+    line = first_line + text.count("\n", 0, start)
+    check_size(text, line)
+    try:
+        return _DECODER.raw_decode(text, start)
+    except json.JSONDecodeError as error:
+        if error.pos >= len(text):
+            problem = "not JSON: the value that begins here is incomplete: the file is cut off"
         else:
-            return _number(digits, value)
-        shown = clipped(digits, ECHO_CHARS_MAX)
-        self._note(value, f"{shown} is too {problem} for a number")
-        return value
+            line = first_line + error.lineno - 1
+            problem = f"not JSON: column {error.colno}: {_REMEDIES.get(error.msg, error.msg)}"
+    except RecursionError:
+        problem = "it is nested too deeply"
+    except ValueError as error:
+        problem = str(error)
+    raise invalid_json(line, problem)
 
 
+def check_size(text: str, line: int) -> None:
+    if len(text) > DOCUMENT_CHARS_MAX:
+        raise invalid_json(
+            line, f"a document has more than {DOCUMENT_CHARS_MAX} characters: split it"
+        )
+    if len(text) <= COLLECTIONS_MAX:
+        return
+    # A document with more strings than this has too many values anyway.
+    structure = _STRING.sub("", text, count=2 * VALUES_MAX + 1)
+    collections = structure.count("[") + structure.count("{")
+    if collections > COLLECTIONS_MAX or structure.count(",") >= VALUES_MAX:
+        raise DefiniteError(
+            ErrorCode.TOO_LARGE,
+            f"line {line}: a document may have at most {VALUES_MAX} values, and "
+            f"{COLLECTIONS_MAX} lists and objects: split it",
+        )
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) != len(pairs):
+        ((twice, _),) = Counter(name for name, _ in pairs).most_common(1)
+        raise ValueError(f'an object has "{clipped(twice, ECHO_CHARS_MAX)}" twice: remove one')
+    return found
+
+
+def _constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a JSON number: write null, or leave the member out")
+
+
+def _float(digits: str) -> float | Decimal:
+    value = float(digits)
+    if len(digits) > _NUMBER_CHARS_MAX:
+        problem = "long"
+    elif math.isinf(value):
+        problem = "large"
+    elif not value and digits.lower().partition("e")[0].strip("-0."):
+        problem = "small"
+    else:
+        return _number(digits, value)
+    raise ValueError(f"{clipped(digits, ECHO_CHARS_MAX)} is too {problem} for a number")
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_object, parse_constant=_constant, parse_float=_float)
 _REMEDIES = {
     "Expecting property name enclosed in double quotes": "expected a name in double quotes",
     "Illegal trailing comma before end of object": "remove the comma before the }",
@@ -519,21 +369,5 @@ _REMEDIES = {
 }
 
 
-def _outside_strings(text: str) -> Iterator[str]:
-    """Yield a JSON text without its strings, in pieces that need little memory."""
-    text = text.replace("\\\\", "").replace('\\"', "")
-    quotes = 0
-    for start in range(0, len(text), _CHUNK_BYTES):
-        parts = text[start : start + _CHUNK_BYTES].split('"')
-        yield "".join(parts[quotes % 2 :: 2])
-        quotes += len(parts) - 1
-
-
-def _path_to(part: Any, value: Any) -> str:
-    """Return the path of a part within a value, as `lines.0.price: `; "" for the root."""
-    name = next((field_name(path) for path, candidate in parts_of(value) if candidate is part), "")
-    return f"{name}: " if name else ""
-
-
-def _invalid_json(line: int, problem: str) -> DefiniteError:
+def invalid_json(line: int, problem: str) -> DefiniteError:
     return invalid_input(f"line {line}: {problem}")

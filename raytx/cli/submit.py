@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import bz2
-import gzip
 import json
 import lzma
 import shutil
@@ -28,6 +26,7 @@ from rich.text import Text
 from raytx.admin.deployed import open_log
 from raytx.admin.number_text import plural
 from raytx.cli import output
+from raytx.cli.json_file import read_documents
 from raytx.cli.options import (
     DATA_DEFAULT,
     SECONDS_MAX,
@@ -57,13 +56,9 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.values.codec import field_name, input_reader
-from raytx.orchestrator.values.json_documents import (
-    exact_input,
-    read_documents,
-    with_shortest_numbers,
-)
+from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.values.text_files import compression_of
+from raytx.orchestrator.values.text_files import decompressed
 
 # The limit is a quarter of one shard's capacity. It also bounds how many transactions of a long
 # file are held in memory.
@@ -71,11 +66,6 @@ IN_FLIGHT_MAX = 1_024
 # How long a submit waits for capacity while other clients keep the deployment at its limit.
 WAIT_MS = 24 * 3_600_000
 _PROGRESS_EVERY = 100
-_DECOMPRESSORS: dict[str, Callable[[Any], Any]] = {
-    "gzip": gzip.open,
-    "bzip2": bz2.open,
-    "xz": lzma.open,
-}
 
 Progress = Callable[[str, int, int], None]
 # Raises a `DefiniteError` for a transaction that a command cannot accept.
@@ -325,9 +315,7 @@ def open_twice(file: Path) -> Iterator[IO[bytes]]:
                 shutil.copyfileobj(source, copy)
                 copy.seek(0)
                 source = copy
-            unpack = _DECOMPRESSORS.get(compression_of(source.read(8)))
-            source.seek(0)
-            stream = source if unpack is None else stack.enter_context(unpack(source))
+            stream = stack.enter_context(decompressed(source))
         except OSError as error:
             raise _unreadable(file, error) from None
         yield stream
@@ -387,9 +375,7 @@ def read_submissions(
         yield submission
 
 
-def _submission(line: int, value: Any, app: App, default: str) -> Submission:
-    if not isinstance(value, dict):
-        raise invalid_input(f"expected an object, not {_kind(value)}")
+def _submission(line: int, value: dict[str, Any], app: App, default: str) -> Submission:
     if _is_envelope(value):
         found = _from_envelope(line, value, default)
     else:
@@ -487,11 +473,6 @@ def _ambiguity(key: str) -> str:
         normalized = unicodedata.normalize("NFC", key)
         return f"{key!a} is not in Unicode's normal form NFC: write {normalized!r}"
     return ""
-
-
-def _kind(value: Any) -> str:
-    kinds = {list: "a list", str: "a string", bool: "true or false", type(None): "null"}
-    return kinds.get(type(value), "a number")
 
 
 def _with_notes(outcome: dict[str, Any]) -> dict[str, Any]:
