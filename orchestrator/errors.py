@@ -369,7 +369,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "first request back and send the new one",
         "build requests only from the input and the results of steps. If conflicts in your "
         "database keep changing a request to a provider, lock the rows before the call, or leave "
-        "generated ids out. If you use the older `Saga` class, rewrite it as a flow",
+        "generated ids out. If you use a `Saga`, rewrite it as a flow",
         parked_remedy="a request has changed since it was sent: fix any cause that the message "
         "names, and run `raytx retry ID`, which allows one more replacement",
     ),
@@ -395,7 +395,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
-        "in the older `Saga` class, a step's `request` function raised or built more than 16 MiB",
+        "in a `Saga`, a step's `request` function raised or built more than 16 MiB",
         "fix that function",
         parked_remedy="fix the step's `request` function and deploy it",
     ),

@@ -116,7 +116,7 @@ def follow(page, script, server, tmp_path, monkeypatch):
         monkeypatch.setenv(f"RAYTX_{name.upper()}_URL", new_database(server, schema))
     shown, *_, test = blocks("console", page)
     assert run(tmp_path, script) == shown.partition(f"{script}\n")[2].splitlines()
-    words = test.replace("postgresql:///postgres", server.url).split()[2:]
+    words = test.split()[2:]
     words[words.index("--seconds") + 1] = "10"
     assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words, "--strict"))
 

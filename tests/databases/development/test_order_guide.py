@@ -79,8 +79,7 @@ def repeated(web, method, path, **options):
 
 def test_the_app_passes_the_doctor_and_a_strict_test(default_server, url, tmp_path):
     assert "is set up" in raytx(tmp_path, ["raytx", "doctor", "--no-ray", "--app", "purchase:app"])
-    words = command("raytx test purchase:app")
-    words[words.index("--postgres") + 1] = default_server.url
+    words = [*command("raytx test purchase:app"), "--postgres", default_server.url]
     words[words.index("--seconds") + 1] = "10"
     assert "runs of the flow" in raytx(tmp_path, words)
 
