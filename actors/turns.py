@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.turns.key_queues import KeyQueues
 from raytx.actors.service import NotYet, Service, State
 from raytx.orchestrator.definitions.asked import Asked
-from raytx.orchestrator.definitions.saga import check_key
+from raytx.orchestrator.definitions.definition import check_key
 from raytx.orchestrator.definitions.tx import Tx
 from raytx.orchestrator.limits import TURN_KEYS_MAX
 from raytx.orchestrator.wire.turns import JOIN, TURNS

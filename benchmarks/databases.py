@@ -39,7 +39,7 @@ Place = Callable[[list[Order], int], tuple[float, float]]
 def on_raytx(app: str, urls: list[str], *, in_process: bool) -> Iterator[Place]:
     def place(orders: list[Order], in_flight: int) -> tuple[float, float]:
         works = [
-            Work(number=0, saga="order", key=str(order.number), input=order.model_dump())
+            Work(number=0, flow="order", key=str(order.number), input=order.model_dump())
             for order in orders
         ]
         tally = place_all(client, works, in_flight)

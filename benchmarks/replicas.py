@@ -105,7 +105,7 @@ def measure_rates(replicas: ReplicaSet, local_url: str, repeats: int) -> None:
 def _rate(client: Client) -> float:
     numbers = islice(_NUMBERS, RATE_ORDERS)
     works = [
-        Work(number=0, saga="order", key=str(n), input={"number": n, "item": n % ROWS})
+        Work(number=0, flow="order", key=str(n), input={"number": n, "item": n % ROWS})
         for n in numbers
     ]
     return len(works) / place_all(client, works, IN_FLIGHT).wall_s

@@ -40,7 +40,12 @@ from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import (
+    Context,
+    Definition,
+    decode_plain,
+    encode_plain,
+)
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
 from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.messages import (
@@ -71,7 +76,7 @@ class Stages:
         self.cpu_s: defaultdict[str, float] = defaultdict(float)
         self.committed = 0
         self._stores = stores
-        self._saga = stores.app.saga("place_order")
+        self._flow = stores.app.flow_named("place_order")
         self._core = Coordinator(
             {(saga.name, saga.version): saga for saga in stores.app.flows},
             open_max=OPEN_MAX,
@@ -118,8 +123,8 @@ class Stages:
             SubmitRequest(
                 number,
                 data["order_id"],
-                self._saga.name,
-                self._saga.encode_input(data),
+                self._flow.name,
+                self._flow.encode_input(data),
                 duration_ms=0,
             )
             for number, data in enumerate(inputs)
@@ -171,9 +176,9 @@ class Models:
         # There is no store behind the batch, so the batch's pending writes are the whole state.
         self._states = {service.name: BatchState(lambda _: None, tuple) for service in app.services}
         for data in seed:
-            self.place(app.saga("open_books"), data)
+            self.place(app.flow_named("open_books"), data)
 
-    def place(self, saga: Saga, data: dict[str, Any]) -> None:
+    def place(self, saga: Definition, data: dict[str, Any]) -> None:
         model = saga.decode_input(saga.encode_input(data))
         results: dict[str, Any] = {}
         held = []
@@ -225,7 +230,7 @@ def _staged(
 def _modelled(workload: ShopWorkload, count: int) -> float:
     app = load_app(SHOP)
     models = Models(app, list(workload.seed_inputs()))
-    saga = app.saga("place_order")
+    saga = app.flow_named("place_order")
     inputs = [workload.work(number).input for number in range(count)]
     began_s = time.thread_time()
     for data in inputs:

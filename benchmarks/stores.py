@@ -14,7 +14,7 @@ from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.definitions.saga import Context, Saga, encode_plain
+from raytx.orchestrator.definitions.definition import Context, Definition, encode_plain
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, fingerprint_of, make_id, partition_of_key
@@ -87,7 +87,9 @@ class BaselineStores:
         partition = partition_of_key(key)
         return make_id(at_ms, partition, self.epochs[partition], self._counter)
 
-    def begun(self, saga: Saga, key: str, payload: bytes, business_key: str, at_ms: int) -> Begun:
+    def begun(
+        self, saga: Definition, key: str, payload: bytes, business_key: str, at_ms: int
+    ) -> Begun:
         return Begun(
             transaction=self.new_id(key, at_ms),
             key=key,
@@ -120,7 +122,7 @@ class BaselineStores:
             self.load_seed_data(f"{workload.run}-books-{number}", data)
 
     def load_seed_data(self, key: str, data: dict[str, Any]) -> None:
-        saga = self.app.saga("open_books")
+        saga = self.app.flow_named("open_books")
         model = saga.validate_input(data)
         begun = self.begun(saga, key, saga.encode_input(data), business_key="", at_ms=self.now_ms())
         self.append([begun])

@@ -25,7 +25,7 @@ from raytx.orchestrator.core.state.states import (
     TRANSITIONS,
     StateEvent,
 )
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
+from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, INPUT_BYTES_MAX
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
 from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX

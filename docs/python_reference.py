@@ -90,7 +90,6 @@ SUMMARIZED: Final = {
     "provider_books",
     "RetryPolicy",
     "Saga",
-    "Saga.labels_of",
     "Scenario.message",
     "Scenario.redriven",
     "Scenario.refused_at",
@@ -116,9 +115,9 @@ INTERNAL: Final = re.compile(
     r"""_.*|(bound|local)(_.*)?|act|abandon|cancel_handle|leave_to_parent|number|encoded|of|build
     |pack|flow_control|service_limits|validate_input|encode_input|decode_input|business_key_of
     |opening_inputs|delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader
-    |encode|read|event_named|encode_value|read_value|encode_again|sample|saga|serializable
+    |encode|read|event_named|encode_value|read_value|encode_again|sample|flow_named|serializable
     |connection_options|check_database|databases|web_services|external_operations|payload|draw
-    |draw_saga|add|adapt_input|migrated|wrong_errors|count|endpoint|renamed""",
+    |draw_flow|add|adapt_input|migrated|wrong_errors|count|endpoint|renamed""",
     re.VERBOSE,
 )
 # Members that the page describes for a similar class.
@@ -285,8 +284,8 @@ def _attribute(attribute: Any) -> str:
 
 
 def _typed(named: Any) -> str:
-    # A `Flow` is a kind of `Saga`, and the only kind that the guides teach.
-    annotation = re.sub(r"\bSaga\b", "Flow", str(named.annotation))
+    # Of the two kinds of `Definition`, the guides teach only `Flow`.
+    annotation = re.sub(r"\b(Definition|Saga)\b", "Flow", str(named.annotation))
     return f"{named.name}: {annotation}" if named.annotation else named.name
 
 

@@ -33,7 +33,7 @@ from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, 
 from raytx.loadgen.results.children import describe_children
 from raytx.loadgen.results.open_orders import explain_open_orders
 from raytx.loadgen.results.summary import Summary
-from raytx.loadgen.workloads.custom_saga import take_samples
+from raytx.loadgen.workloads.custom_flow import take_samples
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError, config_error
@@ -59,7 +59,7 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
     plan.check()
     bound_ms = plan.capacity_p99_ms
     capacity = None
-    # An invalid trace or saga is reported before anything starts.
+    # An invalid trace or flow is reported before anything starts.
     prepared = prepare(plan) if bound_ms is None else None
     with Evidence("load", console) as evidence, LoadSession(plan, console, evidence) as session:
         if bound_ms is None:
@@ -135,7 +135,7 @@ class LoadSession:
         notes = [] if plan.arrivals is None else list(plan.arrivals.notes)
         if not self._all_ended or audited.open or placed.tally.orders.outcomes[Answer.UNKNOWN]:
             notes += explain_open_orders(place_at(plan.data), prepared.workload.run, placed.tally)
-        if any(saga.is_flow for saga in deployment.app.flows):
+        if any(flow.is_flow for flow in deployment.app.flows):
             notes += describe_children(place_at(plan.data), prepared.workload.run)
         if not self._all_ended:
             notes.append("transactions of the run were still open when it was audited")

@@ -22,7 +22,7 @@ from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.appends import Appends
 from raytx.loadgen.workloads.apps import APPEND, BANK, example_app
 from raytx.loadgen.workloads.baskets import Baskets
-from raytx.loadgen.workloads.custom_saga import Samples
+from raytx.loadgen.workloads.custom_flow import Samples
 from raytx.loadgen.workloads.online_retail_csv import Return, Trace, match_returns, read_trace
 from raytx.loadgen.workloads.retail import DISTINCT_MAX, LineRange, OrderProfile, make_baskets
 from raytx.loadgen.workloads.transfers import Transfers
@@ -31,7 +31,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
 from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.storage.engines import place_at
-from raytx.testing.run_all import CheckPlan, find_sagas
+from raytx.testing.run_all import CheckPlan, find_flows
 
 # The length of a run that has no --orders, no duration and no --trace.
 ORDERS_DEFAULT: Final = 10_000
@@ -50,7 +50,7 @@ class LoadPlan:
         arrivals: the arrivals of an open loop. Without them, the loop is closed.
         duration_s: the duration of a closed loop, counted from the end of the warm-up.
         capacity_p99_ms: if set, search for the highest rate whose p99 is within this bound.
-        first_sample: the number of the first example of a user's saga. It is the same in all
+        first_sample: the number of the first example of a user's flow. It is the same in all
             processes.
         of: the number of parts into which the load is split.
         index: the part that this process places, counted from 0.
@@ -293,7 +293,7 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
 
     Raises:
         DefiniteError: E_INVALID_INPUT, E_TRACE_ROW; E_CONFIG and E_SAGA_DEFINITION for a user's own
-            saga.
+            flow.
     """
     plan.check()
     run = run or new_run()
@@ -316,8 +316,8 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
 def _event_bodies(plan: LoadPlan) -> dict[str, Any]:
     if not plan.events:
         return {}
-    app, _, name = _saga_of(plan.workload, plan.app)
-    return event_bodies(app.saga(name), plan.events)
+    app, _, name = _flow_of(plan.workload, plan.app)
+    return event_bodies(app.flow_named(name), plan.events)
 
 
 def _generated(plan: LoadPlan, run: str) -> Source:
@@ -328,9 +328,9 @@ def _generated(plan: LoadPlan, run: str) -> Source:
     if plan.workload == APPEND:
         return Appends(orders=orders, run=run, seed=seed, flow=plan.flow)
     if ":" in plan.workload:
-        app, _, name = _saga_of(plan.workload, plan.app)
+        app, _, name = _flow_of(plan.workload, plan.app)
         first = plan.first_sample + plan.index
-        return Samples(app, app.saga(name), orders=orders, run=run, first=first, step=plan.of)
+        return Samples(app, app.flow_named(name), orders=orders, run=run, first=first, step=plan.of)
     distinct = min(orders, DISTINCT_MAX)
     profile = OrderProfile(plan.workload)
     baskets = _cached_baskets(distinct, plan.seed, plan.lines, profile, part=plan.index)
@@ -352,7 +352,7 @@ def app_for(
     example = example_app(workload, chosen, serializable=serializable, flow=flow)
     if ":" in workload:
         add_deployed_code(place, workload)
-        _, path, _ = _saga_of(workload, chosen or "")
+        _, path, _ = _flow_of(workload, chosen or "")
         return path
     return app_path_at(place, example if serializable or flow else chosen, example)
 
@@ -383,8 +383,8 @@ def _replay(
     )
 
 
-def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
-    app, path, names = find_sagas(CheckPlan(workload, chosen))
+def _flow_of(workload: str, chosen: str) -> tuple[App, str, str]:
+    app, path, names = find_flows(CheckPlan(workload, chosen))
     if len(names) != 1:
         examples = ", ".join(names) or "no flow"
         raise config_error(

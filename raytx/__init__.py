@@ -38,9 +38,10 @@ if TYPE_CHECKING:
     from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
     from raytx.orchestrator.application.schedule import Schedule
     from raytx.orchestrator.definitions.batch import BatchProgress, BatchResult
+    from raytx.orchestrator.definitions.definition import AbortReason, Context, RollbackOrder, Step
     from raytx.orchestrator.definitions.event import Event, ReceivedEvent
     from raytx.orchestrator.definitions.flow import Flow
-    from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
+    from raytx.orchestrator.definitions.saga import Saga
     from raytx.orchestrator.definitions.settings import FaultSettings, Settings
     from raytx.orchestrator.definitions.tx import Abort, StepError, StepFailed, Tx, WaitTimeout
     from raytx.orchestrator.errors import (
@@ -162,13 +163,13 @@ _NAMES_BY_MODULE = {
     "raytx.orchestrator.definitions.batch": ("BatchProgress", "BatchResult"),
     "raytx.orchestrator.definitions.event": ("Event", "ReceivedEvent"),
     "raytx.orchestrator.definitions.flow": ("Flow",),
-    "raytx.orchestrator.definitions.saga": (
+    "raytx.orchestrator.definitions.definition": (
         "AbortReason",
         "Context",
         "RollbackOrder",
-        "Saga",
         "Step",
     ),
+    "raytx.orchestrator.definitions.saga": ("Saga",),
     "raytx.orchestrator.definitions.settings": ("FaultSettings", "Settings"),
     "raytx.orchestrator.definitions.tx": ("Abort", "StepError", "StepFailed", "Tx", "WaitTimeout"),
     "raytx.orchestrator.errors": (

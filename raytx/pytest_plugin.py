@@ -98,7 +98,7 @@ def _configured(app: App | str) -> App | str:
 
 
 def _run_opening(client: Client) -> None:
-    for number, (saga, data) in enumerate(client.deployment.app.opening_inputs()):
-        outcome = client.submit(saga.name, data, key=f"opening-{number}").applied().answer()
+    for number, (flow, data) in enumerate(client.deployment.app.opening_inputs()):
+        outcome = client.submit(flow.name, data, key=f"opening-{number}").applied().answer()
         if not outcome.committed:
             pytest.fail(f"opening transaction {number} aborted: {outcome.code} {outcome.message}")

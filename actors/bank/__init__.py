@@ -10,7 +10,8 @@ from pydantic import Field, model_validator
 from raytx.actors.bank.accounts import Accounts, OpeningLine, TransferAmount
 from raytx.actors.models import LINES_MAX, Identifier, Message
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.definition import Context, Step
+from raytx.orchestrator.definitions.saga import Saga
 
 NORTH = "north_bank"
 SOUTH = "south_bank"

@@ -35,7 +35,8 @@ from raytx.actors.shop.payment import CURRENCY_DEFAULT, AccountLine, Payment
 from raytx.actors.shop.prices import OrderLine, divide_amount, is_goods, line_cost
 from raytx.actors.shop.shipping import Shipping
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.definition import Context, Step
+from raytx.orchestrator.definitions.saga import Saga
 
 # A token must not contain 13 consecutive digits, because they could be a card number.
 _CARD_TOKEN = re.compile(r"(?!.*[0-9]{13})tok_[A-Za-z0-9_]{1,60}")

@@ -22,7 +22,7 @@ from raytx.actors.shop.prices import is_goods
 from raytx.actors.shop.quantities import as_records, split_account, split_stock
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
-from raytx.orchestrator.definitions.saga import Context, Step
+from raytx.orchestrator.definitions.definition import Context, Step
 
 WAREHOUSE = "main"
 _ordinary_shipping = shipping.Shipping()

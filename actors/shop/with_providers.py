@@ -30,7 +30,8 @@ from raytx.actors.shop.inventory import Inventory
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.shipping import Shipping
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.definition import Context, Step
+from raytx.orchestrator.definitions.saga import Saga
 
 
 def _authorize(context: Context) -> Any:

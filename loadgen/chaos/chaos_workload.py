@@ -114,9 +114,9 @@ class ChaosWorkload:
     def work(self, number: int) -> Work:
         work = self._sources[number % len(self._sources)].work(number)
         is_probe = number >= self.orders - PROBES
-        may_wait = self._flows and work.saga in _WAITS and not is_probe
+        may_wait = self._flows and work.flow in _WAITS and not is_probe
         if may_wait and (number < OPENING_ORDERS or _draw(work.key, "wait") % WAITS_ONE_IN == 0):
-            work.input[_WAITS[work.saga][0]] = WAIT_MS
+            work.input[_WAITS[work.flow][0]] = WAIT_MS
         return work
 
     def queries(self, numbers: range, draw: random.Random, *, outbox: bool) -> list[Query]:
@@ -195,14 +195,14 @@ class Probes:
             self.taken += 1
             work = self._workload.work(self._workload.orders - self.taken)
             shard = f"shard-{partition_of_key(work.key) % self._shards}"
-            if actor in ("log", "database", shard, *_services_of(work.saga, work.input)):
+            if actor in ("log", "database", shard, *_services_of(work.flow, work.input)):
                 return work
         return None
 
 
-def _services_of(saga: str, data: Any) -> Collection[str]:
+def _services_of(flow: str, data: Any) -> Collection[str]:
     """Return the services without which the transaction cannot commit."""
-    if saga in Appends.orders_are:
+    if flow in Appends.orders_are:
         return {"database", *(operation["service"] for operation in data["operations"])}
     return NEEDED_BY_ORDERS
 
@@ -222,18 +222,18 @@ class ChaosClient:
         self._submits = count()
         self._delays_s = cycle(EVENT_DELAYS_S)
 
-    def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        handle = self._submit(saga, data, key)
+    def submit(self, flow: str, data: Any, *, key: str) -> Handle:
+        handle = self._submit(flow, data, key)
         number = next(self._submits)
         if number % TWICE_ONE_IN == 0:
             self._count("repeated")
-            self._submit(saga, data, key)
+            self._submit(flow, data, key)
         if number % CANCELLED_ONE_IN == OPENING_ORDERS - 1:
             self._count("cancelled")
             call = self._history.invoke(key, call=ClientCall.CANCEL)
             self._client.cancel(key=key).add_done_callback(partial(self._history.done, call))
-        if saga in _WAITS:
-            field, event = _WAITS[saga]
+        if flow in _WAITS:
+            field, event = _WAITS[flow]
             if field in data:
                 self._plan_event(key, event)
         return handle
@@ -286,10 +286,10 @@ class ChaosClient:
         except RaytxError as error:
             self._history.raised(number, error)
 
-    def _submit(self, saga: str, data: Any, key: str) -> Handle:
+    def _submit(self, flow: str, data: Any, key: str) -> Handle:
         began_ns = time.monotonic_ns()
-        handle = self._recorded.submit(saga, data, key=key)
-        handle.add_done_callback(partial(self._on_outcome, began_ns, _services_of(saga, data)))
+        handle = self._recorded.submit(flow, data, key=key)
+        handle.add_done_callback(partial(self._on_outcome, began_ns, _services_of(flow, data)))
         return handle
 
     def _on_outcome(self, began_ns: int, services: Collection[str], handle: Handle) -> None:

@@ -37,7 +37,7 @@ class SqlLists(DatabaseService):
 
 def _app(workers: int) -> App:
     services = [SqlLists(side, workers) for side in list_append.SIDES]
-    flow = list_append.app.saga(list_append.FLOW)
+    flow = list_append.app.flow_named(list_append.FLOW)
     assert isinstance(flow, Flow)
     return App(services=services, flows=[replace(flow, services=services)])
 

@@ -233,7 +233,7 @@ class LoadWorker:
                 kill = Kill(*command["watch_recovery"])
                 self._recoveries.add(kill)
                 if work := self._probes.take(kill.actor):
-                    self._port.submit(work.saga, work.input, key=work.key)
+                    self._port.submit(work.flow, work.input, key=work.key)
             elif "ray_kill" in command:
                 self._send(ray_killed_ns=ray_kill(self._client.deployment, command["ray_kill"]))
             elif "drain" in command:

@@ -190,12 +190,12 @@ class _TransferBack(_Transfer):
 
 
 _Input = _OpenBooks | _Order | _OpenAccounts | _Transfer
-_SHOP_SAGAS: Final[Mapping[str, type[_Input]]] = {
+_SHOP_FLOWS: Final[Mapping[str, type[_Input]]] = {
     OPEN_BOOKS: _OpenBooks,
     PLACE_ORDER: _Order,
     RETURN_ITEMS: _Return,
 }
-_BANK_SAGAS: Final[Mapping[str, type[_Input]]] = {
+_BANK_FLOWS: Final[Mapping[str, type[_Input]]] = {
     "open_accounts": _OpenAccounts,
     "transfer": _Transfer,
     "transfer_back": _TransferBack,
@@ -216,7 +216,7 @@ class Expected:
     """The balances and orders that follow from the committed transactions.
 
     `services` tells whether the app is the shop or the banks. Nothing is expected of any other app,
-    because its sagas may have the same names but mean something else. `amounts` keeps the logged
+    because its flows may have the same names but mean something else. `amounts` keeps the logged
     amount for each key in `asked`.
     """
 
@@ -225,9 +225,9 @@ class Expected:
         self.is_bank = names >= set(BANKS)
         self.is_shop = names >= SERVICES and not self.is_bank
         if self.is_bank:
-            self._sagas = _BANK_SAGAS
+            self._flows = _BANK_FLOWS
         else:
-            self._sagas = _SHOP_SAGAS if self.is_shop else {}
+            self._flows = _SHOP_FLOWS if self.is_shop else {}
         self._asked = asked
         self._returns: list[_Return] = []
         # Both mappings are keyed by service, then by SKU or account.
@@ -236,13 +236,13 @@ class Expected:
         self.orders: dict[str, Bought] = {}
         self.open_orders: set[str] = set()
         self.amounts: dict[str, int] = {}
-        self.unknown_sagas: set[str] = set()
+        self.unknown_flows: set[str] = set()
 
     def decided(self, begun: Begun, decision: Decision) -> None:
         data = self._input(begun)
         if data is None:
-            # A key that was cancelled before its submit arrived has no saga.
-            self.unknown_sagas |= {begun.saga} - {""}
+            # A key that was cancelled before its submit arrived has no flow.
+            self.unknown_flows |= {begun.saga} - {""}
             return
         if begun.key in self._asked and isinstance(data, _Order | _Transfer):
             self.amounts[begun.key] = data.amount_minor
@@ -273,12 +273,12 @@ class Expected:
         self._returns.clear()
 
     def _input(self, begun: Begun) -> _Input | None:
-        if begun.saga not in self._sagas:
+        if begun.saga not in self._flows:
             return None
         data: _Input = msgspec.msgpack.decode(
-            without_notes(begun.input), type=self._sagas[begun.saga]
+            without_notes(begun.input), type=self._flows[begun.saga]
         )
-        # Since the sagas' second version, a line may be a discount or a fee instead of goods.
+        # Since the flows' second version, a line may be a discount or a fee instead of goods.
         if isinstance(data, _Order) and begun.version > 1:
             data.lines = [
                 line for line in data.lines if line.unit_price_minor >= 0 and line.sku not in FEES
@@ -319,8 +319,8 @@ def check_states(
         report.counts["accounts"] = states.kinds["account"]
     elif not expected.is_shop:
         report.left_out.append("stock and money: the app is not the shop")
-    elif expected.unknown_sagas:
-        names = ", ".join(sorted(expected.unknown_sagas))
+    elif expected.unknown_flows:
+        names = ", ".join(sorted(expected.unknown_flows))
         report.left_out.append(
             f"stock and money against the decisions: the effects of the flows {names} are not known"
         )

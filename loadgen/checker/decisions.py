@@ -157,13 +157,13 @@ class DecisionCheck:
     ) -> None:
         self._locking = {service.name for service in app.services if service.raytx_kind.locks}
         # A saga can start before its Begun is stored only if all its prepares are locking steps.
-        self._never_early = {saga.name for saga in app.flows} - {
-            saga.name
-            for saga in app.flows
-            if all(step.service in self._locking for step in saga.prepares)
+        self._never_early = {flow.name for flow in app.flows} - {
+            flow.name
+            for flow in app.flows
+            if all(step.service in self._locking for step in flow.prepares)
         }
         self._after_abort = {
-            (saga.name, step.name) for saga in app.flows for step in saga.steps if step.after_abort
+            (flow.name, step.name) for flow in app.flows for step in flow.steps if step.after_abort
         }
         self._found = found.by_id
         self._report = report

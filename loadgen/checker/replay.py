@@ -24,7 +24,7 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.values.codec import stored_reader

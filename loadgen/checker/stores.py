@@ -284,9 +284,9 @@ class _Reading:
             return
         self._check_identity(record)
         # Intern the strings to save memory.
-        saga = sys.intern(record.saga)
+        flow = sys.intern(record.saga)
         business_key = record.key if record.business_key == record.key else record.business_key
-        logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
+        logged = Logged(transaction, record.key, flow, business_key, stored.at_ms)
         logged.flow = FlowFacts() if record.is_flow else None
         logged.stages = OwnStages(is_delayed=True) if record.start_ms else _NO_STAGES
         other = self.found.by_key.setdefault(record.key, logged)

@@ -95,7 +95,7 @@ class Driver(Loop):
 
     def _submit(self, work: Work) -> None:
         try:
-            handle = self.port.submit(work.saga, work.input, key=work.key)
+            handle = self.port.submit(work.flow, work.input, key=work.key)
             handle.add_done_callback(partial(self._on_done, work.number))
         except (RefusedForNowError, IndefiniteError) as error:
             self._retry_later(work.number, error)

@@ -12,8 +12,8 @@ from raytx.client.handle import Handle
 from raytx.client.json_forms import exact_event
 from raytx.loadgen.clients.history import RecordedClient
 from raytx.loadgen.clients.loop import Port
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import RaytxError, invalid_input
 from raytx.orchestrator.values.json_documents import parse_json
 from raytx.testing.contract.events import bodies_of
@@ -22,19 +22,19 @@ from raytx.testing.contract.events import bodies_of
 POLL_S_MIN: Final = 0.05
 
 
-def event_bodies(saga: Saga, options: Sequence[str]) -> dict[str, Any]:
+def event_bodies(flow: Definition, options: Sequence[str]) -> dict[str, Any]:
     """Validate options of the form NAME or NAME=JSON, and return each event's body by name.
 
     A name alone stands for the event's first example, or else for a generated body.
     """
     bodies = {}
     for option in options:
-        if not isinstance(saga, Flow):
-            raise invalid_input(f"--event: {saga.name} is a Saga, and only a Flow has events")
+        if not isinstance(flow, Flow):
+            raise invalid_input(f"--event: {flow.name} is a Saga, and only a Flow has events")
         name, has_body, text = option.partition("=")
         if name in bodies:
             raise invalid_input(f"--event: {name} is given twice: choose one body")
-        event = saga.event_named(name)
+        event = flow.event_named(name)
         if has_body:
             body = exact_event(name, [event.body_model], parse_json(text, f"--event {name}"))
         else:
@@ -69,16 +69,16 @@ class _EventSender:
         self._bodies = bodies
         self._loop = loop
 
-    def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        handle = self._port.submit(saga, data, key=key)
-        asyncio.run_coroutine_threadsafe(self._answer_waits(saga, handle), self._loop)
+    def submit(self, flow: str, data: Any, *, key: str) -> Handle:
+        handle = self._port.submit(flow, data, key=key)
+        asyncio.run_coroutine_threadsafe(self._answer_waits(flow, handle), self._loop)
         return handle
 
-    async def _answer_waits(self, saga: str, handle: Handle) -> None:
+    async def _answer_waits(self, flow_name: str, handle: Handle) -> None:
         """Follow a flow until it ends. The driver reports the errors of its handle."""
         client = self._port.client
         sent = Counter[tuple[str, str]]()
-        flow = client.deployment.app.saga(saga)
+        flow = client.deployment.app.flow_named(flow_name)
         assert isinstance(flow, Flow)
         while (wait := await handle.waiting()) is not None:
             wanted = [(name, wait.item) for name in self._bodies if name in wait.events]

@@ -211,7 +211,7 @@ class HistoryWriter:
         key: str,
         *,
         call: ClientCall = ClientCall.SUBMIT,
-        saga: str = "",
+        flow: str = "",
         asked: Mapping[str, int] | None = None,
         data: Any = None,
     ) -> int:
@@ -219,7 +219,7 @@ class HistoryWriter:
         number = next(self._numbers)
         values = dict(asked or {})
         self._add(
-            Invoke(*_now(), number=number, key=key, call=call, saga=saga, asked=values, input=data)
+            Invoke(*_now(), number=number, key=key, call=call, saga=flow, asked=values, input=data)
         )
         if data is not None:
             # Flush now, because a kill could otherwise lose this line. The transaction would then
@@ -397,7 +397,7 @@ def _now() -> tuple[int, int]:
 class RecordedClient:
     """A driver's `Port` that records every request and its outcome in the history.
 
-    For the sagas in `observed`, the input and the results are recorded too.
+    For the flows in `observed`, the input and the results are recorded too.
     """
 
     def __init__(
@@ -407,15 +407,15 @@ class RecordedClient:
         self.history = history
         self._observed = observed
 
-    def submit(self, saga: str, data: Any, *, key: str) -> Handle:
+    def submit(self, flow: str, data: Any, *, key: str) -> Handle:
         is_checked = isinstance(data, dict) and CHECKED_FIELD in data
         asked = {CHECKED_FIELD: data[CHECKED_FIELD]} if is_checked else None
-        is_observed = saga in self._observed
+        is_observed = flow in self._observed
         number = self.history.invoke(
-            key, saga=saga, asked=asked, data=data if is_observed else None
+            key, flow=flow, asked=asked, data=data if is_observed else None
         )
         try:
-            handle = self.client.submit(saga, data, key=key)
+            handle = self.client.submit(flow, data, key=key)
         except RaytxError as error:
             self.history.raised(number, error)
             raise

@@ -28,12 +28,12 @@ class Pending(Protocol):
 
 
 class Port(Protocol):
-    def submit(self, saga: str, data: Any, *, key: str) -> Pending:
+    def submit(self, flow: str, data: Any, *, key: str) -> Pending:
         """Submit a transaction without waiting for its outcome."""
 
 
 class Flight(NamedTuple):
-    saga: str
+    flow: str
     key: str
     began_ns: int
 
@@ -43,7 +43,7 @@ class Loop:
     """Places the transactions of one feed through one client; times are `time.perf_counter_ns`.
 
     A transaction counts as unknown after `patience_s` without an outcome. Latencies are recorded
-    only for the sagas in `orders_are`. A subclass that records outcomes on the client's thread must
+    only for the flows in `orders_are`. A subclass that records outcomes on the client's thread must
     hold the lock while doing so. All other methods are called only from the thread that runs the
     loop.
     """
@@ -81,7 +81,7 @@ class Loop:
         time.sleep(max(0, self.begin_ns - now_ns) / NS)
 
     def _start(self, work: Work, at_ns: int) -> None:
-        self._flights[work.number] = Flight(work.saga, work.key, at_ns)
+        self._flights[work.number] = Flight(work.flow, work.key, at_ns)
 
     def _aborted(self, outcome: Outcome) -> Answer:
         if abort_kind(outcome.code, outcome.message) is AbortKind.BUG:
@@ -96,10 +96,10 @@ class Loop:
             return None
         tally = self.tally
         second = self._second_at(ended_ns)
-        tally.by_saga[flight.saga].add(answer, code)
+        tally.by_flow[flight.flow].add(answer, code)
         tally.seconds[second].outcomes[answer] += 1
         self._ended_ns = max(self._ended_ns, ended_ns)
-        if flight.saga in tally.orders_are and answer is not Answer.REJECTED:
+        if flight.flow in tally.orders_are and answer is not Answer.REJECTED:
             warm = flight.began_ns >= self._warm_ns
             self._latencies_us[second, warm].append((ended_ns - flight.began_ns) // 1_000)
             if answer is Answer.UNKNOWN:

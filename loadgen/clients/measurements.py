@@ -1,4 +1,4 @@
-"""A driver's measurements: outcomes by saga and code, and latencies, in total and per second."""
+"""A driver's measurements: outcomes by flow and code, and latencies, in total and per second."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Second:
 
 @dataclass
 class Tally:
-    """The counts of a run; `by_saga` and `seconds` include the warm-up.
+    """The counts of a run; `by_flow` and `seconds` include the warm-up.
 
     Attributes:
         latencies: the µs from the submit (or intended arrival) to the outcome, for orders that
@@ -94,7 +94,7 @@ class Tally:
     """
 
     orders_are: frozenset[str] = frozenset({PLACE_ORDER})
-    by_saga: defaultdict[str, RunCounts] = field(default_factory=lambda: defaultdict(RunCounts))
+    by_flow: defaultdict[str, RunCounts] = field(default_factory=lambda: defaultdict(RunCounts))
     latencies: HdrHistogram = field(
         default_factory=lambda: HdrHistogram(1, LATENCY_US_MAX, LATENCY_DIGITS)
     )
@@ -111,8 +111,8 @@ class Tally:
     @property
     def orders(self) -> RunCounts:
         found = RunCounts()
-        for saga in self.orders_are & self.by_saga.keys():
-            found.take(self.by_saga[saga])
+        for flow in self.orders_are & self.by_flow.keys():
+            found.take(self.by_flow[flow])
         return found
 
     @property
@@ -153,8 +153,8 @@ class Tally:
         The client's thread keeps changing the original.
         """
         shown = Tally(self.orders_are, repeats=self.repeats)
-        for saga, counts in self.by_saga.items():
-            shown.by_saga[saga].take(counts)
+        for flow, counts in self.by_flow.items():
+            shown.by_flow[flow].take(counts)
         last = max(self.seconds, default=0)
         for number in (last - 1, last):
             if second := self.seconds.get(number):
@@ -163,8 +163,8 @@ class Tally:
 
     def take(self, other: Tally) -> None:
         self.orders_are |= other.orders_are
-        for saga, counts in other.by_saga.items():
-            self.by_saga[saga].take(counts)
+        for flow, counts in other.by_flow.items():
+            self.by_flow[flow].take(counts)
         self.latencies.add(other.latencies)
         for number, second in other.seconds.items():
             mine = self.seconds[number]

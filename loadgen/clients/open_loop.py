@@ -80,7 +80,7 @@ class OpenLoop(Loop):
         if intended_ns >= self._warm_ns:
             self._late_us.append((time.perf_counter_ns() - intended_ns) // 1_000)
         try:
-            handle = self.port.submit(work.saga, work.input, key=work.key)
+            handle = self.port.submit(work.flow, work.input, key=work.key)
         except (DefiniteError, IndefiniteError) as error:
             self._fail(work.number, error, time.perf_counter_ns())
         else:

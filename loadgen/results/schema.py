@@ -8,7 +8,7 @@ from typing import Any, Final, Self
 from hdrh.histogram import HdrHistogram
 from pydantic import BaseModel, ConfigDict, StrictFloat, ValidationError, field_validator
 
-from raytx.orchestrator.definitions.saga import describe
+from raytx.orchestrator.definitions.definition import describe
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
 

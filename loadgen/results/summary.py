@@ -208,7 +208,7 @@ class Summary:
         ]
 
     def _returns(self) -> dict[str, Any]:
-        counts = self.tally.by_saga.get(RETURN_ITEMS, RunCounts())
+        counts = self.tally.by_flow.get(RETURN_ITEMS, RunCounts())
         return {
             "placed": counts.outcomes.total(),
             **_counts(counts),
@@ -248,15 +248,15 @@ class Summary:
         return table
 
     def _outcomes(self) -> Table:
-        table = Table("saga", "outcome", "code", "count", title="outcomes", title_justify="left")
-        for saga, counts in self.tally.by_saga.items():
-            table.add_row(saga, "[green]COMMITTED[/green]", "", f"{counts.committed:,}")
+        table = Table("flow", "outcome", "code", "count", title="outcomes", title_justify="left")
+        for flow, counts in self.tally.by_flow.items():
+            table.add_row(flow, "[green]COMMITTED[/green]", "", f"{counts.committed:,}")
             for code, number in counts.aborted_by_code.most_common():
-                table.add_row(saga, "[yellow]ABORTED[/yellow]", Text(code), f"{number:,}")
+                table.add_row(flow, "[yellow]ABORTED[/yellow]", Text(code), f"{number:,}")
             for code, number in counts.rejected_by_code.most_common():
-                table.add_row(saga, "[red]REJECTED[/red]", Text(code), f"{number:,}")
+                table.add_row(flow, "[red]REJECTED[/red]", Text(code), f"{number:,}")
             if unknown := counts.outcomes[Answer.UNKNOWN]:
-                table.add_row(saga, "[red]UNKNOWN[/red]", "", f"{unknown:,}")
+                table.add_row(flow, "[red]UNKNOWN[/red]", "", f"{unknown:,}")
         if self.skipped_returns:
             table.add_row(
                 RETURN_ITEMS, "skipped", "order not committed", f"{self.skipped_returns:,}"

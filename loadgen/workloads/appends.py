@@ -30,8 +30,8 @@ class Appends(Source):
 
     def work(self, number: int) -> Work:
         data = make_transaction(number, prefix=f"{self.run}-", seed=self._seed, keys=KEYS)
-        saga = FLOW if self._flow and number.bit_count() % 2 else SAGA
-        return Work(number, saga, f"{self.run}-append-{number}", data)
+        flow = FLOW if self._flow and number.bit_count() % 2 else SAGA
+        return Work(number, flow, f"{self.run}-append-{number}", data)
 
     def keys_in_use(self, number: int) -> list[tuple[Side, str]]:
         first = number // TRANSACTIONS_PER_KEY

@@ -46,9 +46,9 @@ class Work(NamedTuple):
     """One transaction to submit; `number` identifies it within its feed."""
 
     number: int
-    saga: str
+    flow: str
     key: str
-    # Plain data, or the saga's model.
+    # Plain data, or the flow's model.
     input: Any
 
 
@@ -84,7 +84,7 @@ class Source(ABC):
 
     run: str
     orders: int
-    # The sagas that count as orders.
+    # The flows that count as orders.
     orders_are: frozenset[str]
 
     @abstractmethod
@@ -270,10 +270,10 @@ class SeedDataFeed(Feed):
     too often.
     """
 
-    def __init__(self, run: str, inputs: Sequence[dict[str, Any]], saga: str = OPEN_BOOKS) -> None:
+    def __init__(self, run: str, inputs: Sequence[dict[str, Any]], flow: str = OPEN_BOOKS) -> None:
         def work(number: int) -> Work:
             key = f"{run}-books-{number}-{self._attempts[number]}"
-            return Work(number, saga, key, inputs[number])
+            return Work(number, flow, key, inputs[number])
 
         super().__init__(work, range(len(inputs)))
         self._attempts: Counter[int] = Counter()

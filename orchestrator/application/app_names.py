@@ -46,7 +46,7 @@ def path_of(app: Any) -> str:
         )
     parts = [
         *(type(service).__module__ for service in app.services),
-        *(saga.input.__module__ for saga in app.flows),
+        *(flow.input.__module__ for flow in app.flows),
     ]
     packages = {name.partition(".")[0] for name in parts}
 

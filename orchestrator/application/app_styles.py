@@ -3,8 +3,8 @@
 from pydantic import BaseModel
 
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.values.json_styles import JsonStyles, style_of
 
 
@@ -14,9 +14,9 @@ def styles_of(app: App) -> JsonStyles:
         for service in app.services
         for name, operation in getattr(service, "bound", {}).items()
     }
-    for saga in app.flows:
-        models[saga_source(saga.name, saga.version, "input")] = saga.input
-        models[saga_source(saga.name, saga.version, "value")] = value_model(saga)
+    for flow in app.flows:
+        models[flow_source(flow.name, flow.version, "input")] = flow.input
+        models[flow_source(flow.name, flow.version, "value")] = value_model(flow)
     return JsonStyles({source: style_of(model) for source, model in models.items()})
 
 
@@ -24,10 +24,10 @@ def result_source(service: str, operation: str) -> str:
     return f"{service}.{operation}"
 
 
-def saga_source(saga: str, version: int, part: str) -> str:
-    return f"{saga} {version} {part}"
+def flow_source(flow: str, version: int, part: str) -> str:
+    return f"{flow} {version} {part}"
 
 
-def value_model(saga: Saga) -> type[BaseModel] | None:
+def value_model(flow: Definition) -> type[BaseModel] | None:
     """Return the model of a flow's return value. A list, for example, is wrapped in one."""
-    return saga.value_codec.model if isinstance(saga, Flow) and saga.value_codec else None
+    return flow.value_codec.model if isinstance(flow, Flow) and flow.value_codec else None

@@ -1,4 +1,4 @@
-"""Compares the fields of a saga's input in this process with those in the deployment.
+"""Compares the fields of a flow's input in this process with those in the deployment.
 
 The two may differ if the app was edited after one side imported it. pydantic ignores fields that a
 model does not have, so a field that only one side knows would be lost silently.
@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from pydantic import BaseModel, RootModel
 
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 
 # Maps each model or dict in an input to its fields, and each field to the models or dicts that it
@@ -27,10 +27,10 @@ _ANY_KEY = "*"
 _FILES: WeakKeyDictionary[type[BaseModel], tuple[int, int] | None] = WeakKeyDictionary()
 
 
-def shape_of(saga: Saga) -> Shape:
+def shape_of(flow: Definition) -> Shape:
     """Return the input's shape, with field names and aliases; empty if the model has no schema."""
     try:
-        schemas = [saga.input.model_json_schema(by_alias=by_alias) for by_alias in (True, False)]
+        schemas = [flow.input.model_json_schema(by_alias=by_alias) for by_alias in (True, False)]
     except Exception:  # noqa: BLE001 - a type of the user's without a schema
         return {}
     shape: Shape = {}
@@ -64,9 +64,9 @@ class FieldCheck:
     `theirs` is the shape of the input in that deployment.
     """
 
-    def __init__(self, saga: Saga, theirs: Shape) -> None:
-        self._saga = saga
-        self._ours = shape_of(saga)
+    def __init__(self, flow: Definition, theirs: Shape) -> None:
+        self._flow = flow
+        self._ours = shape_of(flow)
         self._theirs = theirs
 
     def __bool__(self) -> bool:
@@ -96,14 +96,14 @@ class FieldCheck:
                 raise self._refusal(".".join((*path, key)), is_deployed=here is None)
 
     def _refusal(self, field: str, *, is_deployed: bool) -> DefiniteError:
-        module = self._saga.input.__module__
+        module = self._flow.input.__module__
         restart = (
             "restart the program (in a notebook, the kernel) or import the module again "
             "(importlib.reload)"
         )
         sides = ("the deployment", "this process")
         has, lacks = sides if is_deployed else reversed(sides)
-        if _is_edited(self._saga.input):
+        if _is_edited(self._flow.input):
             remedy = (
                 f"This process is stale, because {module} has changed since its import: {restart}"
             )
@@ -119,7 +119,7 @@ class FieldCheck:
             )
         where = f"{has} but not in {lacks}. {remedy}"
         return invalid_input(
-            f"{self._saga.name}: {field!r} is a field of the input in {where}", field
+            f"{self._flow.name}: {field!r} is a field of the input in {where}", field
         )
 
 

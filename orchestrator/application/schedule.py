@@ -13,7 +13,7 @@ from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TookTooLongError
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, location_of
 from raytx.orchestrator.application.cron import Cron, CronError, tick_text
-from raytx.orchestrator.definitions.saga import NAME, Saga, check_function
+from raytx.orchestrator.definitions.definition import NAME, Definition, check_function
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import clipped
 
@@ -48,7 +48,7 @@ class Schedule:
     """
 
     name: str
-    flow: Saga | str
+    flow: Definition | str
     _: KW_ONLY
     cron: str
     input: Callable[[datetime], Any]
@@ -61,7 +61,7 @@ class Schedule:
             raise self._error(
                 "`name` must be 1 to 64 lower-case letters, digits and _, and begin with a letter"
             )
-        if not isinstance(self.flow, Saga | str):
+        if not isinstance(self.flow, Definition | str):
             raise self._error(
                 f"`flow` must be a Flow, a Saga or the name of one; got {self.flow!r}"
             )
@@ -74,7 +74,7 @@ class Schedule:
         self._check_cron()
 
     @property
-    def saga_name(self) -> str:
+    def flow_name(self) -> str:
         return self.flow if isinstance(self.flow, str) else self.flow.name
 
     @property
@@ -89,7 +89,7 @@ class Schedule:
     def key_of(self, tick_ms: int) -> str:
         return f"{self.name}/{tick_text(tick_ms)}"
 
-    def encode_input(self, flow: Saga, tick_ms: int) -> bytes:
+    def encode_input(self, flow: Definition, tick_ms: int) -> bytes:
         """Build and encode the input of a tick.
 
         Raises:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from raytx.orchestrator.definitions.asked import Asked
 from raytx.orchestrator.definitions.batch import Batch, BatchResult
-from raytx.orchestrator.definitions.saga import Saga, check_key
+from raytx.orchestrator.definitions.definition import Definition, check_key
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
 from raytx.orchestrator.wire.batches import BATCH_FLOW, batch_key
@@ -18,7 +18,12 @@ _INPUTS_PER_TIME_LIMIT: Final = 500
 
 
 def start_of_batch(  # noqa: PLR0917 - the arguments of `Tx.start_all`
-    asked: Asked, flow: Saga | str, inputs: Any, key: str, then: Saga | str | None, given: Any
+    asked: Asked,
+    flow: Definition | str,
+    inputs: Any,
+    key: str,
+    then: Definition | str | None,
+    given: Any,
 ) -> StartStep:
     child = asked.newest(flow)
     if not isinstance(inputs, Mapping):
@@ -40,7 +45,7 @@ def start_of_batch(  # noqa: PLR0917 - the arguments of `Tx.start_all`
     return StartStep(own_key, BATCH_FLOW, batch.encode(), earlier_starts=asked.count_start(own_key))
 
 
-def _encode_then(asked: Asked, then: Saga | str | None, given: Any) -> tuple[str, bytes]:
+def _encode_then(asked: Asked, then: Definition | str | None, given: Any) -> tuple[str, bytes]:
     if then is None:
         if given is not None:
             asked.refuse("`input` is the input of `then`, which is missing")
@@ -55,7 +60,7 @@ def _encode_then(asked: Asked, then: Saga | str | None, given: Any) -> tuple[str
 
 
 def _encode_inputs(
-    asked: Asked, child: Saga, inputs: Mapping[str, Any]
+    asked: Asked, child: Definition, inputs: Mapping[str, Any]
 ) -> tuple[list[str], list[bytes]]:
     keys: list[str] = []
     payloads: list[bytes] = []
@@ -74,7 +79,7 @@ def _encode_inputs(
     return keys, payloads
 
 
-def _encoded(asked: Asked, flow: Saga, given: Any, name: str) -> bytes:
+def _encoded(asked: Asked, flow: Definition, given: Any, name: str) -> bytes:
     try:
         return flow.encode_input(flow.adapt_input(given))
     except DefiniteError as error:

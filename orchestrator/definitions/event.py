@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeForm
 
 from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.definitions.saga import NAME
+from raytx.orchestrator.definitions.definition import NAME
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     EVENT_BYTES_MAX,

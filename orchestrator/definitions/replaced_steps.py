@@ -13,12 +13,12 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.definitions.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.definition import Context, Definition, Step
 from raytx.orchestrator.wire.records import Staged
 from raytx.orchestrator.wire.replacements import plain_name, unused_name
 
 
-def as_replaced(saga: Saga, stages: Sequence[Staged]) -> Saga:
+def as_replaced(saga: Definition, stages: Sequence[Staged]) -> Definition:
     """Return the saga with the names that its steps have after these stages."""
     if saga.is_flow:
         return saga
@@ -28,7 +28,7 @@ def as_replaced(saga: Saga, stages: Sequence[Staged]) -> Saga:
     return _renamed(saga, frozenset(abandoned))
 
 
-def abandoned_steps(saga: Saga, stages: Sequence[Staged]) -> list[Step]:
+def abandoned_steps(saga: Definition, stages: Sequence[Staged]) -> list[Step]:
     """Return the steps that these stages have abandoned, each one after its successors."""
     steps = {plain_name(step.name): step for step in saga.steps}
     names = (name for name in _abandoned(stages) if plain_name(name) in steps)
@@ -40,7 +40,7 @@ def _abandoned(stages: Sequence[Staged]) -> list[str]:
 
 
 @lru_cache(maxsize=256)
-def _renamed(saga: Saga, abandoned: frozenset[str]) -> Saga:
+def _renamed(saga: Definition, abandoned: frozenset[str]) -> Definition:
     names = {step.name: unused_name(plain_name(step.name), abandoned) for step in saga.steps}
     renamed = replace(saga, steps=[_with_names(step, names) for step in saga.steps])
     object.__setattr__(renamed, "has_own_deadline", saga.has_own_deadline)

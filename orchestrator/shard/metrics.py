@@ -121,16 +121,16 @@ _BY_SERVICE = {"attempt_timeout": "timeouts", "service_lost": "service_lost"}
 
 
 def _transactions(figures: MetricsSnapshot, core: Coordinator) -> None:
-    for (saga, code), histogram in core.counts.decided.items():
+    for (flow, code), histogram in core.counts.decided.items():
         figures.value(
-            "transactions", sum(histogram.counts), saga=saga, outcome=_outcome(code), code=code
+            "transactions", sum(histogram.counts), saga=flow, outcome=_outcome(code), code=code
         )
     for name, found in (("decide_ms", core.counts.decided), ("end_ms", core.counts.ended)):
         merged: dict[tuple[str, str], Histogram] = {}
-        for (saga, code), histogram in found.items():
-            merged.setdefault((saga, _outcome(code)), Histogram()).add(histogram)
-        for (saga, outcome), histogram in merged.items():
-            figures.histogram(name, histogram, saga=saga, outcome=outcome)
+        for (flow, code), histogram in found.items():
+            merged.setdefault((flow, _outcome(code)), Histogram()).add(histogram)
+        for (flow, outcome), histogram in merged.items():
+            figures.histogram(name, histogram, saga=flow, outcome=outcome)
 
 
 def _services(
@@ -152,8 +152,8 @@ def _locks(figures: MetricsSnapshot, core: Coordinator) -> None:
         figures.value("lock_waits", core.executions.waits[service], service=service)
     if core.executions.serializable:
         figures.value("chained", core.executions.chains.chained)
-    for saga, count in core.executions.restarts.items():
-        figures.value("lock_restarts", count, saga=saga)
+    for flow, count in core.executions.restarts.items():
+        figures.value("lock_restarts", count, saga=flow)
 
 
 def _outcome(code: str) -> str:

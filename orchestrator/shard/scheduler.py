@@ -12,7 +12,7 @@ from itertools import islice, takewhile
 
 from raytx.orchestrator.application.cron import MINUTE_MS, tick_text
 from raytx.orchestrator.application.schedule import Schedule
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RemoteLog, call_until_answered
 from raytx.orchestrator.shard.relay import Relay, is_temporary
@@ -50,7 +50,7 @@ class Scheduler:
     def __init__(
         self,
         schedule: Schedule,
-        saga: Saga,
+        flow: Definition,
         log: RemoteLog,
         relay: Relay,
         wall_ms: Callable[[], int],
@@ -58,7 +58,7 @@ class Scheduler:
         deployment: str,
     ) -> None:
         self._schedule = schedule
-        self._saga = saga
+        self._flow = flow
         self._deployment = deployment
         self._log = log
         self._relay = relay
@@ -78,7 +78,7 @@ class Scheduler:
         """Return the schedule's entry in the shard's status."""
         return RunningSchedule(
             name=self._schedule.name,
-            saga=self._saga.name,
+            saga=self._flow.name,
             next_ms=self.next_ms,
             code=self.code,
             message=redact(self.message),
@@ -206,7 +206,7 @@ class Scheduler:
         origin = Tick(schedule.name, tick_ms, identity)
         answer = await self._relay.submit(
             SubmitRequest(
-                number=0, key=key, saga=self._saga.name, input=payload, duration_ms=0, origin=origin
+                number=0, key=key, saga=self._flow.name, input=payload, duration_ms=0, origin=origin
             )
         )
         if answer.status is OutcomeStatus.ACCEPTED:
@@ -232,7 +232,7 @@ class Scheduler:
         elif now_s < self._input_retry_at_s:
             return None
         try:
-            payload = self._schedule.encode_input(self._saga, tick_ms)
+            payload = self._schedule.encode_input(self._flow, tick_ms)
         except DefiniteError as error:
             self._input_pause_s = max(2 * self._input_pause_s, INPUT_RETRY_S_MIN)
             self._failed_ms = tick_ms

@@ -10,7 +10,7 @@ from raytx.orchestrator.wire.messages import ClientBatch
 
 
 class Freeze(msgspec.Struct, frozen=True, array_like=True):
-    """Delays the submits of these sagas for a while, or those of all sagas if `sagas` is None."""
+    """Delays the submits of these flows for a while, or those of all flows if `sagas` is None."""
 
     lease_ms: int
     sagas: list[str] | None = None
@@ -27,14 +27,14 @@ class WaitingSubmits:
     def __init__(self, handle: Callable[[ClientBatch], None]) -> None:
         self._handle = handle
         self._gate = Gate(self._release)
-        self._sagas: list[str] | None = None
+        self._flows: list[str] | None = None
         self._waiting: list[ClientBatch] = []
         self._keys: set[str] = set()
 
     def freeze(self, freeze: Freeze) -> None:
         """Begin, change, renew or end the freeze."""
-        before = self._sagas
-        self._sagas = freeze.sagas
+        before = self._flows
+        self._flows = freeze.sagas
         self._gate.close_for(freeze.lease_ms)
         if freeze.sagas != before:
             self._release()
@@ -43,9 +43,9 @@ class WaitingSubmits:
         if not self._gate.is_closed:
             self._handle(batch)
             return
-        sagas = self._sagas
+        flows = self._flows
         self._keys.update(
-            submit.key for submit in batch.submits if sagas is None or submit.saga in sagas
+            submit.key for submit in batch.submits if flows is None or submit.saga in flows
         )
         # A request about a waiting key must not overtake the submit, or the key would be unknown.
         passed = self._part(batch, waits=False)

@@ -45,7 +45,7 @@ from raytx.orchestrator.wire.subflows import PARENT_LABEL
 BUCKET_DIGITS = 10
 # Sorts after all hexadecimal digits: `x + AFTER_HEX` is above every id that begins with x.
 AFTER_HEX = "g"
-# The fixed terms of the time index. Sagas, codes and services add their own terms.
+# The fixed terms of the time index. Flows, codes and services add their own terms.
 COMMITTED = "committed"
 ABORTED = "aborted"
 # The values of the `kind` column of `flow_records`.
@@ -81,7 +81,7 @@ LABEL_NAMES = "label_names"
 # sequence of the latest COMMIT that has been purged.
 BRANCHES = "branches"
 EXPIRED_COMMIT = "expired_commit"
-# The meta value with the pinned sagas, as msgpack.
+# The meta value with the pinned flows, as msgpack.
 PINS = "pins"
 # The rows that link the children of subflows to their parents. An open parent keeps its children,
 # whose outcomes its step may still need. A parent is also kept until its children's ids are below
@@ -264,22 +264,22 @@ def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
     ]
 
 
-def queue_of(saga: str, outlet: str) -> str:
-    """Return what the column `saga` of `sleepers` has for a deferred transaction.
+def queue_of(flow: str, outlet: str) -> str:
+    """Return what the column `flow` of `sleepers` has for a deferred transaction.
 
-    Each outlet is thus read by its own range of the index, like a saga.
+    Each outlet is thus read by its own range of the index, like a flow.
     """
-    return f"{saga}/{outlet}"
+    return f"{flow}/{outlet}"
 
 
 def split_queue(queue: str) -> tuple[str, str]:
-    """Return the saga and the outlet; the outlet is "" for a sleeper that is not deferred."""
-    saga, _, outlet = queue.partition("/")
-    return saga, outlet
+    """Return the flow and the outlet; the outlet is "" for a sleeper that is not deferred."""
+    flow, _, outlet = queue.partition("/")
+    return flow, outlet
 
 
 def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
-    """Count the sleepers by saga and version, including the deferred ones."""
+    """Count the sleepers by flow and version, including the deferred ones."""
     counts: Counter[tuple[str, int]] = Counter()
     for (queue, version), count in count_queues(sql).items():
         counts[split_queue(queue)[0], version] += count
@@ -288,7 +288,7 @@ def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
 
 def count_queues(sql: Sql) -> dict[tuple[str, int], int]:
     rows = sql.rows("SELECT saga, version, COUNT(*) FROM sleepers GROUP BY saga, version")
-    return {(saga, version): count for saga, version, count in sorted(rows)}
+    return {(flow, version): count for flow, version, count in sorted(rows)}
 
 
 def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
@@ -300,12 +300,12 @@ def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
     return [txn for txn in found if txn not in abandoning]
 
 
-def sleepers_of(sql: Sql, saga: str, version: int, limit: int) -> list[str]:
+def sleepers_of(sql: Sql, flow: str, version: int, limit: int) -> list[str]:
     """Return the oldest sleepers of a version, and as many of its oldest deferred transactions."""
     query = "SELECT txn FROM sleepers WHERE {} AND version = ? ORDER BY txn LIMIT ?"
-    rows = sql.rows(query.format("saga = ?"), (saga, version, limit))
+    rows = sql.rows(query.format("saga = ?"), (flow, version, limit))
     # "0" is the character after "/".
-    bounds = queue_of(saga, ""), f"{saga}0"
+    bounds = queue_of(flow, ""), f"{flow}0"
     rows += sql.rows(query.format("saga > ? AND saga < ?"), (*bounds, version, limit))
     return [txn for (txn,) in rows]
 
@@ -391,7 +391,7 @@ def stored_act(number: int, data: bytes) -> StoredAct:
 
 
 class TimeIndex:
-    """Computes the new rows of `facets`, the index by saga, outcome, code and service.
+    """Computes the new rows of `facets`, the index by flow, outcome, code and service.
 
     One row per transaction would slow down every append. Instead, there is one row for each term
     ("saga shop", "code E_TIMEOUT") and each 256 ms bucket in which any transaction has that term.
@@ -424,8 +424,8 @@ class TimeIndex:
         return fresh
 
 
-def saga_term(saga: str) -> str:
-    return f"saga {saga}"
+def flow_term(flow: str) -> str:
+    return f"saga {flow}"
 
 
 def code_term(code: str) -> str:

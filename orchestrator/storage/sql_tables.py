@@ -25,12 +25,12 @@ from raytx.orchestrator.storage.log_rows import (
     code_term,
     complete_heads,
     count_queues,
+    flow_term,
     is_whole,
     load_begun,
     load_parked,
     pauses_in,
     records_of,
-    saga_term,
     service_term,
     size_queries,
     stored_act,
@@ -89,7 +89,7 @@ _ABORT_STATES = TransactionState.ABORTING.value, TransactionState.ABORTED.value
 # term (the column `facet`). This condition holds if the bucket no longer has any such transaction.
 UNUSED_TERM: Final = f"""(SELECT 1 FROM transactions t
 WHERE t.txn >= stretch AND t.txn < stretch || '{AFTER_HEX}' AND (
-    facet = '{saga_term("")}' || t.saga
+    facet = '{flow_term("")}' || t.saga
     OR (facet = '{COMMITTED}' AND t.state IN {_COMMIT_STATES})
     OR (t.state IN {_ABORT_STATES} AND facet IN
         ('{ABORTED}', '{code_term("")}' || t.code, '{service_term("")}' || t.service))
@@ -104,7 +104,7 @@ _OPEN_TRANSACTIONS = (
     "t.parked, t.recoveries, t.taken_sequence FROM transactions t"
 )
 
-_NEXT_SAGA = "SELECT saga, wake_ms FROM sleepers WHERE saga > ? ORDER BY saga, wake_ms LIMIT 1"
+_NEXT_FLOW = "SELECT saga, wake_ms FROM sleepers WHERE saga > ? ORDER BY saga, wake_ms LIMIT 1"
 
 
 def scan_state(
@@ -256,25 +256,25 @@ class SqlLogTables(LogTables):
     def due(
         self,
         partitions: Collection[int],
-        saga: str,
+        flow: str,
         now_ms: int,
         limit: int,
         after: tuple[int, str] = BEFORE_SLEEPERS,
     ) -> list[Columns]:
-        return self.sql.rows(_due_in(partitions), (saga, *after, now_ms, limit))
+        return self.sql.rows(_due_in(partitions), (flow, *after, now_ms, limit))
 
     def first_wakes(self) -> dict[str, int]:
         wakes: dict[str, int] = {}
-        saga = ""
-        while rows := self.sql.rows(_NEXT_SAGA, (saga,)):
-            ((saga, wake_ms),) = rows
-            wakes[saga] = wake_ms
+        flow = ""
+        while rows := self.sql.rows(_NEXT_FLOW, (flow,)):
+            ((flow, wake_ms),) = rows
+            wakes[flow] = wake_ms
         return wakes
 
-    def oldest_sleeper(self, saga: str, version: int, start: str = "") -> str | None:
+    def oldest_sleeper(self, flow: str, version: int, start: str = "") -> str | None:
         found: str | None = self.sql.value(
             "SELECT min(txn) FROM sleepers WHERE saga = ? AND version = ? AND txn >= ?",
-            (saga, version, start),
+            (flow, version, start),
         )
         return found
 

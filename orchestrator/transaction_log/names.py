@@ -1,4 +1,4 @@
-"""Correct the names of sagas, services and codes that a user typed, and refuse unknown ones.
+"""Correct the names of flows, services and codes that a user typed, and refuse unknown ones.
 
 Letter case does not matter, except to `pause`, `resume`, `pin` and `unpin`, which do not correct a
 name. The error for an unknown name lists the existing names, or suggests the name that was probably

@@ -1,4 +1,4 @@
-"""Counts the sleeping flows by saga and version, without a query that reads them all.
+"""Counts the sleepers by flow and version, without a query that reads them all.
 
 The log stores the counts as a meta value, in the same write transaction as the sleepers. Older data
 and a fresh copy lack this value, so their sleepers are counted by a query until an owner has stored
@@ -71,7 +71,7 @@ class SleeperCounts:
         if not changes.slept and not changes.woken:
             return
         counts = Counter(self.counts)
-        counts.update((saga, version) for _, _, saga, version, *_ in changes.slept)
+        counts.update((flow, version) for _, _, flow, version, *_ in changes.slept)
         for (txn,) in changes.woken:
             # A flow without a stored wake time fell asleep in this batch, and was never counted.
             if txn in queues:
@@ -111,4 +111,4 @@ def _stored_or(stored: bytes | None, count: Callable[[], Counts]) -> Counts:
         rows = msgspec.msgpack.decode(stored or b"", type=list[tuple[str, int, int]])
     except (msgspec.DecodeError, TypeError):
         return count()
-    return {(saga, version): number for saga, version, number in rows}
+    return {(flow, version): number for flow, version, number in rows}

@@ -1,6 +1,6 @@
 """Chooses which due sleepers wake first, when there is no room for all of them.
 
-Within a saga, the flows whose event has arrived go first. Then come the submitted flows, then the
+Within a flow, the sleepers whose event has arrived go first. Then come the submitted ones, then the
 other flows that have begun, and last the *starts*: delayed transactions that have yet to begin. A
 sleeper whose hold others are waiting for goes before all of these, and needs no room.
 
@@ -38,7 +38,7 @@ class WakeOrder:
     def __init__(self, tables: LogTables, queues: WakeQueues) -> None:
         self._tables = tables
         self._queues = queues
-        # The searches of each backlog, by saga and partitions, the most urgent first.
+        # The searches of each backlog, by flow and partitions, the most urgent first.
         self._searches: dict[tuple[str, frozenset[int]], list[_Search]] = {}
 
     def due(self, request: DueRequest) -> list[DueSleeper]:
@@ -50,15 +50,15 @@ class WakeOrder:
         for queue in queues:
             if (limit := _limit(request, queue)) <= 0:
                 continue
-            saga, outlet = split_queue(queue)
+            flow, outlet = split_queue(queue)
             oldest = self._queues.due(request.partitions, queue, request.now_ms, limit)
             if outlet:
-                # The sagas of an outlet take turns, and a varying one has the first.
+                # The flows of an outlet take turns, and a varying one has the first.
                 lot = zlib.crc32(f"{request.now_ms}{queue}{oldest[:1]}".encode())
                 ranked += [((turn, lot), row, outlet) for turn, row in enumerate(oldest)]
             else:
-                ranks = self._ranks(request, saga, oldest, limit)
-                ranked += [((rank, 0), row, saga) for row, rank in ranks.items()]
+                ranks = self._ranks(request, flow, oldest, limit)
+                ranked += [((rank, 0), row, flow) for row, rank in ranks.items()]
         chosen = {row.transaction: DueSleeper(row.transaction, row.stage) for row in awaited}
         for _, row, name in sorted(ranked):
             chosen.setdefault(row.transaction, DueSleeper(row.transaction, row.stage, name))
@@ -84,11 +84,11 @@ class WakeOrder:
         return sorted(due)[:AWAITED_MAX]
 
     def _ranks(
-        self, request: DueRequest, saga: str, oldest: list[Sleeper], limit: int
+        self, request: DueRequest, flow: str, oldest: list[Sleeper], limit: int
     ) -> dict[Sleeper, int]:
-        """Return up to `limit` sleepers of a saga, with rank 0 for the most urgent ones."""
-        key = (saga, frozenset(request.partitions))
-        starts_max = request.starts.get(saga)
+        """Return up to `limit` sleepers of a flow, with rank 0 for the most urgent ones."""
+        key = (flow, frozenset(request.partitions))
+        starts_max = request.starts.get(flow)
         if starts_max is None or len(oldest) <= min(limit - 1, starts_max):
             self._searches.pop(key, None)
             return dict.fromkeys(oldest, 0)
@@ -106,18 +106,18 @@ class WakeOrder:
 
 
 class _Search:
-    """Finds the sleepers of a saga whose timers have expired, and that pass a test."""
+    """Finds the sleepers of a flow whose timers have expired, and that pass a test."""
 
     def __init__(
         self,
         tables: LogTables,
         queues: WakeQueues,
-        saga: str,
+        flow: str,
         partitions: frozenset[int],
         test: Callable[[Begun, int], bool],
     ) -> None:
         self._tables = tables
-        self._saga = saga
+        self._flow = flow
         self._partitions = partitions
         self._test = test
         self._queues = queues
@@ -138,9 +138,9 @@ class _Search:
         """Follow the changes to the part of the index that has been read."""
         for (txn,) in changes.woken:
             self._forget(txn)
-        for txn, partition, saga, _, stage, _, wake_ms in changes.slept:
+        for txn, partition, flow, _, stage, _, wake_ms in changes.slept:
             is_passed = wake_ms > WAKE_SIGNALLED and (wake_ms, txn) <= self._read_until
-            if is_passed and saga == self._saga and partition in self._partitions:
+            if is_passed and flow == self._flow and partition in self._partitions:
                 self._missed[txn] = Sleeper(wake_ms, txn, stage)
         # These sleepers are cancelled, or their event has arrived.
         for _, txn in changes.due:
@@ -163,7 +163,7 @@ class _Search:
             return [self._missed.popitem()[1] for _ in range(min(len(self._missed), PAGE_ROWS))]
         if len(self._found) >= limit:
             return []
-        page = self._queues.due(self._partitions, self._saga, now_ms, PAGE_ROWS, self._read_until)
+        page = self._queues.due(self._partitions, self._flow, now_ms, PAGE_ROWS, self._read_until)
         if page:
             self._read_until = page[-1].position
         return page
@@ -180,8 +180,8 @@ class _Search:
 
 
 def _limit(request: DueRequest, queue: str) -> int:
-    saga, outlet = split_queue(queue)
-    return request.limits.get(outlet or saga, request.limit)
+    flow, outlet = split_queue(queue)
+    return request.limits.get(outlet or flow, request.limit)
 
 
 def _is_submitted(begun: Begun, _stage: int) -> bool:

@@ -19,9 +19,10 @@ _MOVED: Final = {
     "actors.runtime.stored_state.quantities": "actors.runtime.handler_state.quantities",
     "orchestrator.client.handle": "client.handle",
     "orchestrator.core.retry": "orchestrator.retry",
-    "orchestrator.core.saga": "orchestrator.definitions.saga",
+    "orchestrator.core.saga": "orchestrator.definitions.definition",
     "orchestrator.core.settings": "orchestrator.definitions.settings",
     "orchestrator.core.tx": "orchestrator.definitions.tx",
+    "orchestrator.definitions.saga": "orchestrator.definitions.definition",
     "orchestrator.runtime.participant": "orchestrator.application.participant",
     "orchestrator.runtime.schedule": "orchestrator.application.schedule",
 }

@@ -46,22 +46,22 @@ def partition_of_key(key: str) -> int:
     return digest.digest()[0]
 
 
-def fingerprint_of(saga: str, payload: bytes) -> bytes:
-    """Return a 16-byte digest for comparing two inputs of a saga, or two requests."""
+def fingerprint_of(flow: str, payload: bytes) -> bytes:
+    """Return a 16-byte digest for comparing two inputs of a flow, or two requests."""
     if payload.startswith(BEGINS_EXACT):
         payload = without_notes(payload)
     if _EXTENSION in payload:
         payload = without_offsets(payload)
-    digest = _hash_of(saga).copy()
+    digest = _hash_of(flow).copy()
     digest.update(payload)
     return digest.digest()
 
 
-def input_fingerprint(saga: str, payload: bytes) -> bytes:
+def input_fingerprint(flow: str, payload: bytes) -> bytes:
     """Return an input's fingerprint, including the classes of ambiguous union members."""
-    fingerprint = fingerprint_of(saga, payload)
+    fingerprint = fingerprint_of(flow, payload)
     if payload.startswith(BEGINS_EXACT) and (members := members_of(payload)):
-        return fingerprint + fingerprint_of(saga, members.encode())
+        return fingerprint + fingerprint_of(flow, members.encode())
     return fingerprint
 
 

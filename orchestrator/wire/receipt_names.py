@@ -23,7 +23,7 @@ class OrderName(NamedTuple):
         name: the identity of the order's receipt.
         former: the identity that release 0.3.0 gave it. For a caller's order, that is `name`
             followed by `fingerprint`.
-        fingerprint: that of the order's saga and input.
+        fingerprint: that of the order's flow and input.
         barrier: for a direct step, the identity of its barrier.
     """
 

@@ -30,7 +30,7 @@ class BreakerReport(msgspec.Struct, frozen=True):
 
 
 class LockWaitReport(msgspec.Struct, frozen=True, kw_only=True):
-    """A step that waits for a lock. Only shards name its saga and its service."""
+    """A step that waits for a lock. Only shards name its flow and its service."""
 
     transaction: str
     saga: str = ""
@@ -201,10 +201,10 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     breakers: dict[str, BreakerReport] = {}
     lock_waits: list[LockWaitReport] = []
 
-    # From shards, by saga: why it is refused, and its latest decisions.
+    # From shards, by flow: why it is refused, and its latest decisions.
     overloaded: dict[str, str] = {}
     recent_decisions: dict[str, list[RecentDecision]] = {}
-    # The sagas of which no further sleeper can wake.
+    # The flows of which no further sleeper can wake.
     crowded: list[str] = []
     # By error code.
     refusals: dict[str, RefusedSubmits] = {}

@@ -52,7 +52,7 @@ def existing(data: Path) -> Place:
 
 
 def deployed_versions(place: Place) -> dict[str, list[int]]:
-    """Return each saga's deployed versions, which may differ from those in the app's files."""
+    """Return each flow's deployed versions, which may differ from those in the app's files."""
     record = place.record()
     if not record or not record.definitions:
         return {}

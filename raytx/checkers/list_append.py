@@ -22,9 +22,10 @@ from pydantic import BaseModel
 from raytx.actors.service import Refused, SerializableService, Service, State
 from raytx.checkers.anomalies import Access, Anomaly, Found, ObservedTransaction, find_anomalies
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.definitions.definition import Context, Step
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.tx import Tx, WaitTimeout
 
 SAGA = "append"

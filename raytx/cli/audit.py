@@ -46,7 +46,7 @@ def _audit_lines(report: AuditReport) -> Iterator[RenderableType]:
     yield Text("audit ok", "bold green") if report.ok else Text(failure, "bold red")
     for loss in map(describe_loss, report.losses):
         yield Text(f"{loss.what}; {loss.do}", "bold red")
-    yield from _counts_by_saga(report)
+    yield from _counts_by_flow(report)
     if report.totals:
         rows = [(name, f"{value:,}") for name, value in report.totals.items()]
         yield make_table("total", "value", rows=rows, numbers=("value",))
@@ -67,20 +67,20 @@ def _audit_lines(report: AuditReport) -> Iterator[RenderableType]:
     yield from (Text(f"not checked: {text}") for text in report.left_out)
 
 
-def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
-    sagas = report.by_saga
-    committed = sum(counts.committed for counts in sagas.values())
-    aborted = sum(counts.aborted for counts in sagas.values())
+def _counts_by_flow(report: AuditReport) -> list[RenderableType]:
+    flows = report.by_saga
+    committed = sum(counts.committed for counts in flows.values())
+    aborted = sum(counts.aborted for counts in flows.values())
     sleeping = f" ({report.sleeping:,} sleeping)" if report.sleeping else ""
     total = Text(
         f"{committed:,} committed, {aborted:,} aborted, "
         f"{report.open:,} open{sleeping}, {report.parked:,} parked"
     )
-    if len(sagas) <= 1:
+    if len(flows) <= 1:
         return [total]
     counts_of = ("committed", "aborted", "open")
     rows = [
         (name or "(cancelled before it was submitted)", *map(number, astuple(counts)))
-        for name, counts in sorted(sagas.items())
+        for name, counts in sorted(flows.items())
     ]
     return [total, make_table("flow", *counts_of, rows=rows, numbers=counts_of)]

@@ -61,8 +61,8 @@ DryRun = Annotated[
 Limit = Annotated[int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
-PausedSaga = Annotated[str | None, flow_option("Name of a flow.")]
-SagaName = Annotated[str, typer.Argument(metavar="FLOW", help="Name of a flow.")]
+PausedFlow = Annotated[str | None, flow_option("Name of a flow.")]
+FlowName = Annotated[str, typer.Argument(metavar="FLOW", help="Name of a flow.")]
 PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
 
 
@@ -223,7 +223,7 @@ def forget(
 def pause(
     *,
     reason: Annotated[str, option("TEXT", "Reason, shown to rejected callers.")],
-    saga: PausedSaga = None,
+    flow: PausedFlow = None,
     service: PausedService = None,
     acting: Acting,
     as_json: Json = False,
@@ -235,12 +235,12 @@ def pause(
 
     Example: raytx pause --service payment --reason "the bank is being migrated"
     """
-    _set_paused(acting, saga, service, reason, paused=True, as_json=as_json)
+    _set_paused(acting, flow, service, reason, paused=True, as_json=as_json)
 
 
 def resume(
     *,
-    saga: PausedSaga = None,
+    flow: PausedFlow = None,
     service: PausedService = None,
     reason: Reason = "",
     acting: Acting,
@@ -250,11 +250,11 @@ def resume(
 
     Example: raytx resume --service payment
     """
-    _set_paused(acting, saga, service, reason, paused=False, as_json=as_json)
+    _set_paused(acting, flow, service, reason, paused=False, as_json=as_json)
 
 
 def pin(
-    saga: SagaName,
+    flow: FlowName,
     *,
     version: Annotated[int, option("N", "Version that new transactions run.")],
     reason: Reason,
@@ -268,20 +268,20 @@ def pin(
     Example: raytx pin withdraw --version 1 --reason "version 2 charges the fee twice"
     """
     with acting.operator() as operator:
-        changed = operator.pin(saga, version, who=acting.name, reason=reason)
-    text = f"flow {saga} {'is' if changed else 'was already'} pinned to version {version}"
-    print_result({"saga": saga, "version": version, "changed": changed}, text, as_json=as_json)
+        changed = operator.pin(flow, version, who=acting.name, reason=reason)
+    text = f"flow {flow} {'is' if changed else 'was already'} pinned to version {version}"
+    print_result({"saga": flow, "version": version, "changed": changed}, text, as_json=as_json)
 
 
-def unpin(saga: SagaName, *, reason: Reason = "", acting: Acting, as_json: Json = False) -> None:
+def unpin(flow: FlowName, *, reason: Reason = "", acting: Acting, as_json: Json = False) -> None:
     """Send a flow's new transactions to its highest version again.
 
     Example: raytx unpin withdraw
     """
     with acting.operator() as operator:
-        changed = operator.unpin(saga, who=acting.name, reason=reason)
-    text = f"flow {saga} {'is unpinned' if changed else 'was not pinned'}"
-    print_result({"saga": saga, "version": None, "changed": changed}, text, as_json=as_json)
+        changed = operator.unpin(flow, who=acting.name, reason=reason)
+    text = f"flow {flow} {'is unpinned' if changed else 'was not pinned'}"
+    print_result({"saga": flow, "version": None, "changed": changed}, text, as_json=as_json)
 
 
 def catch_up(
@@ -387,7 +387,7 @@ def _act_on(
 
 def _set_paused(
     acting: Acting,
-    saga: str | None,
+    flow: str | None,
     service: str | None,
     reason: str,
     *,
@@ -396,10 +396,10 @@ def _set_paused(
 ) -> None:
     with acting.operator() as operator:
         change = operator.pause if paused else operator.resume
-        changed = change(flow=saga, service=service, who=acting.name, reason=reason)
-    result = {"saga": saga, "service": service, "paused": paused, "changed": changed}
+        changed = change(flow=flow, service=service, who=acting.name, reason=reason)
+    result = {"saga": flow, "service": service, "paused": paused, "changed": changed}
     new, old = ("is paused", "was already paused") if paused else ("is resumed", "was not paused")
-    print_result(result, f"{_target(saga, service)} {new if changed else old}", as_json=as_json)
+    print_result(result, f"{_target(flow, service)} {new if changed else old}", as_json=as_json)
     if paused and service and not as_json:
         print_note("open transactions that need it wait, and abort if their deadline passes")
 
@@ -439,11 +439,11 @@ def is_confirmed(question: str) -> bool:
         return False
 
 
-def _target(saga: str | None, service: str | None, schedule: str | None = None) -> str:
+def _target(flow: str | None, service: str | None, schedule: str | None = None) -> str:
     if schedule:
         return f"schedule {schedule}"
-    if saga:
-        return f"flow {saga}"
+    if flow:
+        return f"flow {flow}"
     return f"service {service}" if service else "the deployment"
 
 

@@ -22,7 +22,7 @@ from raytx.cli.submit import (
     IN_FLIGHT_MAX,
     ROWS_MAX,
     File,
-    SagaName,
+    FlowName,
     Submission,
     check_file,
     open_twice,
@@ -44,13 +44,13 @@ def start(
     *,
     data: Data = DATA_DEFAULT,
     app: AppPath = None,
-    saga: SagaName = None,
+    flow: FlowName = None,
     timeout: Timeout = None,
     as_json: Json = False,
 ) -> None:
     """Store the transactions of a file, which then outlast outages; do not wait for outcomes.
 
-    Each object in the file is {saga?, input, key, at?}, and a key that was started before starts
+    Each object in the file is {flow?, input, key, at?}, and a key that was started before starts
     nothing. Exit 2 means that an object is wrong. After exit 3, run the command again.
 
     To start a deployment, use `raytx up`.
@@ -60,7 +60,7 @@ def start(
     counts = dict.fromkeys(_EXIT_CODES, 0)
     failures = list[dict[str, Any]]()
     with open_twice(file) as stream, open_client(data, app_to_run(data, app)) as client:
-        _, submissions = check_file(stream, file, client, saga, _check)
+        _, submissions = check_file(stream, file, client, flow, _check)
         for submission, error in _start_all(client, submissions, timeout):
             status = "rejected" if isinstance(error, DefiniteError) else "unknown"
             counts[status if error else "started"] += 1
@@ -86,7 +86,7 @@ def _start_all(
             yield _result(*in_flight.popleft())
         try:
             key = one.key or ""
-            handle = client.start(one.saga, one.input, key=key, at=one.at, timeout_s=timeout_s)
+            handle = client.start(one.flow, one.input, key=key, at=one.at, timeout_s=timeout_s)
         except RaytxError as error:
             yield one, error
         else:

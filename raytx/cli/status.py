@@ -122,8 +122,8 @@ def _state_json(
         "advice": [item.to_json() for item in advice],
         "actors": [_without_keys(actor) for actor in sent],
         "sleeping": [
-            {"saga": saga, "version": version, "transactions": count}
-            for (saga, version), count in sorted(observed.backlog.sleepers.items())
+            {"saga": flow, "version": version, "transactions": count}
+            for (flow, version), count in sorted(observed.backlog.sleepers.items())
         ],
         "deferred": dict(observed.backlog.deferred),
         "databases": msgspec.to_builtins(database_reports(actors)),
@@ -216,8 +216,8 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
             f"{waiting.transactions} waiting at {waiting.service}, step {waiting.step}; the oldest "
             f"since {iso(waiting.since_ms)}: {waiting.reason}"
         )
-    for (saga, version), count in sorted(backlog.sleepers.items()):
-        yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
+    for (flow, version), count in sorted(backlog.sleepers.items()):
+        yield f"{plural(count, 'sleeping flow')} of {flow} version {version}"
     yield from database_lines(observed.actors)
     yield from decider_lines(observed.actors)
     yield from hold_lines(observed.actors)

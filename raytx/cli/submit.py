@@ -44,8 +44,13 @@ from raytx.client.handle import Handle, Outcome, Waiting
 from raytx.client.json_forms import json_outcome, needs_log
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.definitions.definition import (
+    DEADLINE_MS_MAX,
+    Definition,
+    check_key,
+    describe,
+)
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga, check_key, describe
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -91,7 +96,7 @@ File = Annotated[
         metavar="FILE", help="JSON: one object, several, or lists of them; - reads stdin."
     ),
 ]
-SagaName = Annotated[
+FlowName = Annotated[
     str | None, flow_option("Flow for inputs that name none; defaults to the app's first flow.")
 ]
 
@@ -101,7 +106,7 @@ def submit(
     *,
     data: Data = DATA_DEFAULT,
     app: AppPath = None,
-    saga: SagaName = None,
+    flow: FlowName = None,
     key: Annotated[
         str | None, typer.Option(help="Idempotency key, if the file has only one transaction.")
     ] = None,
@@ -130,7 +135,7 @@ def submit(
         open_client(data, app_to_run(data, app)) as client,
         Outcomes(keep_all=as_json) as outcomes,
     ):
-        count, checked = check_file(stream, file, client, saga)
+        count, checked = check_file(stream, file, client, flow)
         if key is not None:
             checked = iter([_with_key(next(checked), key, count)])
         with output.progress_bar() as progress:
@@ -169,7 +174,7 @@ def submit_all(
 def _submit(client: Client, one: Submission) -> Handle | RaytxError:
     try:
         return client.submit(
-            one.saga,
+            one.flow,
             one.input,
             key=one.key,
             deadline_ms=one.deadline_ms,
@@ -208,15 +213,15 @@ def _outcome(
         status = "UNKNOWN" if isinstance(error, IndefiniteError) else "REJECTED"
         message = redact(error.message)
         return result | {"status": status, "code": str(error.code), "message": message}
-    return result | _described(client, submission.saga, found)
+    return result | _described(client, submission.flow, found)
 
 
 def _progress(
     client: Client, submission: Submission, handle: Handle, timeout_s: float | None
 ) -> Outcome | Waiting:
     """Wait until the transaction has an outcome or starts a sleep that is too long to wait for."""
-    flows = (saga.name for saga in client.deployment.app.flows if isinstance(saga, Flow))
-    if (submission.at or submission.saga in flows) and timeout_s is None:
+    flows = (flow.name for flow in client.deployment.app.flows if isinstance(flow, Flow))
+    if (submission.at or submission.flow in flows) and timeout_s is None:
         while (wait := handle.waiting().answer()) is not None:
             left_s = wait.until.timestamp() - time.time()
             if wait.event or left_s > TIMER_S_MAX:
@@ -231,14 +236,14 @@ def _progress(
     return handle.waiting().answer(_RECHECK_S) or handle.outcome(0)
 
 
-def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str, Any]:
+def _described(client: Client, flow: str, found: Outcome | Waiting) -> dict[str, Any]:
     app = client.deployment.app
     stored = None
     styles = client.deployment.record.json_styles
-    if needs_log(app, saga, found, styles):
+    if needs_log(app, flow, found, styles):
         with open_log(client.deployment.place) as log:
             stored = log.stored(found.transaction)
-    fields = json_outcome(app, saga, found, stored, styles, redacted=True)
+    fields = json_outcome(app, flow, found, stored, styles, redacted=True)
     if isinstance(found, Outcome):
         return fields | {"message": redact(found.message)}
     event = f"the event {' or '.join(found.events)}"
@@ -267,10 +272,10 @@ def _collect(
 
 
 def check_file(
-    stream: IO[bytes], file: Path, client: Client, saga: str | None, check: Check = lambda _: None
+    stream: IO[bytes], file: Path, client: Client, flow: str | None, check: Check = lambda _: None
 ) -> tuple[int, Iterator[Submission]]:
     """Check a whole file, and return its number of transactions, and the transactions."""
-    read = partial(read_submissions, stream, client.deployment.app, saga, check=check)
+    read = partial(read_submissions, stream, client.deployment.app, flow, check=check)
     with _known_keys(client) as is_known:
         count = _count(read(is_known), file)
     stream.seek(0)
@@ -327,7 +332,7 @@ def _unreadable(file: Path, error: Exception) -> DefiniteError:
 
 class Submission(NamedTuple):
     line: int
-    saga: str
+    flow: str
     input: dict[str, Any]
     key: str | None = None
     deadline_ms: int | None = None
@@ -354,17 +359,17 @@ _TELLING_MEMBERS = tuple(name for name in MEMBERS if name != "at")
 def read_submissions(
     stream: IO[bytes],
     app: App,
-    saga: str | None = None,
+    flow: str | None = None,
     is_known: Callable[[str], bool] = lambda _: False,
     check: Check = lambda _: None,
 ) -> Iterator[Submission]:
     """Yield the checked transactions of a file; errors name the line.
 
     Each object is either `{flow, input, key?, deadline_ms?}` or the input alone. A bare input is
-    meant for `saga`, or for the app's first saga if `saga` is not given. A key that could be
+    meant for `flow`, or for the app's first flow if `flow` is not given. A key that could be
     mistaken for another key is refused, unless `is_known` returns true for it.
     """
-    default = saga or app.flows[0].name
+    default = flow or app.flows[0].name
     for line, value in read_documents(stream):
         try:
             submission = _submission(line, value, app, default)
@@ -379,21 +384,21 @@ def _submission(line: int, value: dict[str, Any], app: App, default: str) -> Sub
     if _is_envelope(value):
         found = _from_envelope(line, value, default)
     else:
-        _check_bare_input(value, app.saga(default).input)
+        _check_bare_input(value, app.flow_named(default).input)
         found = Submission(line, default, value)
-    saga = app.saga(found.saga)
-    spelling.check_names(saga.name, saga.input, found.input)
+    flow = app.flow_named(found.flow)
+    spelling.check_names(flow.name, flow.input, found.input)
     try:
-        found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
-        _check_input(saga, found.input)
+        found = found._replace(input=fresh_context().run(exact_input, flow.input, found.input))
+        _check_input(flow, found.input)
     except ValidationError as error:
         if typo := spelling.hint(error, found.input):
-            raise invalid_input(f"{saga.name}: {typo.text}", typo.field) from None
-        raise invalid_input(f"{saga.name}: {describe(error)}") from None
+            raise invalid_input(f"{flow.name}: {typo.text}", typo.field) from None
+        raise invalid_input(f"{flow.name}: {describe(error)}") from None
     except TypeError as error:
         # One of the app's validators raised this error. Report it as invalid input, as
         # `Saga.encode_input` does.
-        raise invalid_input(f"{saga.name}: TypeError: {error}") from None
+        raise invalid_input(f"{flow.name}: TypeError: {error}") from None
     return found
 
 
@@ -425,13 +430,13 @@ def _envelope_members(value: dict[str, Any], model: type[BaseModel]) -> dict[str
     return dict(spelling.near_misses(model, value, _TELLING_MEMBERS))
 
 
-def _check_input(saga: Saga, data: dict[str, Any]) -> None:
+def _check_input(flow: Definition, data: dict[str, Any]) -> None:
     """Validate an input as a shard would, but raise pydantic's own error where possible."""
     try:
-        saga.encode_input(data)
+        flow.encode_input(data)
     except DefiniteError:
         with suppress(RecursionError):
-            fresh_context().run(input_reader(saga.input), data)
+            fresh_context().run(input_reader(flow.input), data)
         raise
 
 

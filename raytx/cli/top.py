@@ -76,7 +76,7 @@ _LOG_COLUMNS = {
     "size": "database_bytes",
     "disk free": "disk_free_bytes",
 }
-_SAGA_COLUMNS = {
+_FLOW_COLUMNS = {
     "flow": "saga",
     "committed/s": "committed_per_s",
     "aborted/s": "aborted_per_s",
@@ -181,7 +181,7 @@ def frame(
     window = MetricsWindow.between(before, after)
     shards = window.shards
     breakers = breakers_of(after)
-    sagas = shards.by("saga", sorted(shards.totals("transactions", "saga")))
+    flows = shards.by("saga", sorted(shards.totals("transactions", "saga")))
     limit = find_bottleneck(before, after)
     return {
         "at_ms": window.at_ms,
@@ -189,7 +189,7 @@ def frame(
         "totals": _totals(window) | {"sleeping": sleeping},
         "limit": limit and limit._asdict(),
         "lock_waits": [waiter._asdict() for waiter in lock_waiters(after)],
-        "sagas": [_saga(name, own) for name, own in sagas.items()],
+        "sagas": [_flow(name, own) for name, own in flows.items()],
         "services": [
             _service(status, window)
             | {
@@ -219,7 +219,7 @@ def _totals(window: MetricsWindow) -> dict[str, Any]:
     }
 
 
-def _saga(name: str, own: MetricsWindow) -> dict[str, Any]:
+def _flow(name: str, own: MetricsWindow) -> dict[str, Any]:
     codes = sorted(
         own.totals("transactions", "code").items(), key=lambda total: (-total[1], total[0])
     )
@@ -321,7 +321,7 @@ def view(found: Mapping[str, Any], heading: str, remarks: list[str], width: int)
         _table(_LOCK_COLUMNS, _lock_rows(found), width),
         _table(_SHARD_COLUMNS, found["shards"], width),
         _table(_LOG_COLUMNS, [found["log"]], width) if found["log"] else no_log,
-        _table(_SAGA_COLUMNS, found["sagas"], width),
+        _table(_FLOW_COLUMNS, found["sagas"], width),
     ]
     return Group(
         Text(heading, "bold"),

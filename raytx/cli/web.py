@@ -300,7 +300,7 @@ def serve(
     check_certificate(certificate, private_key)
     _check_login(host, login=login)
     token = _token(token_file, host, is_optional=tokens is not None)
-    urls = _by_saga("--webhook", "URLs", webhook or [])
+    urls = _by_flow("--webhook", "URLs", webhook or [])
     secret = _webhook_secret(webhook_secret_file or [])
     # Import these lazily, because the extra's packages and Ray's client take a second to load.
     from raytx.client.connecting import connect  # noqa: PLC0415
@@ -398,32 +398,32 @@ def _secret(option: str, file: Path | None, variable: str) -> str | None:
 
 
 def _webhook_secret(given: list[str]) -> str | dict[str, str]:
-    """Return the secret of all webhooks, or the secrets by saga if any saga has its own."""
+    """Return the secret of all webhooks, or the secrets by flow if any flow has its own."""
     option = "--webhook-secret-file"
     files: dict[str, Path | None] = {"*": None}
-    files |= {saga: Path(file) for saga, file in _by_saga(option, "files", given).items()}
-    secrets = {saga: _secret(option, file, SECRET_VARIABLE) or "" for saga, file in files.items()}
+    files |= {flow: Path(file) for flow, file in _by_flow(option, "files", given).items()}
+    secrets = {flow: _secret(option, file, SECRET_VARIABLE) or "" for flow, file in files.items()}
     return (
         secrets["*"]
         if len(secrets) == 1
-        else {saga: secret for saga, secret in secrets.items() if secret}
+        else {flow: secret for flow, secret in secrets.items() if secret}
     )
 
 
-def _by_saga(option: str, kind: str, given: list[str]) -> dict[str, str]:
-    """Return the values of a [FLOW=]VALUE option by saga name; "*" stands for all other sagas."""
+def _by_flow(option: str, kind: str, given: list[str]) -> dict[str, str]:
+    """Return the values of a [FLOW=]VALUE option by flow name; "*" stands for all other flows."""
     values: dict[str, str] = {}
     for text in given:
-        saga, equals, value = text.partition("=")
-        # The equals sign may belong to the value instead of following a saga name.
-        if not equals or not saga.isidentifier():
-            saga = "*"
+        flow, equals, value = text.partition("=")
+        # The equals sign may belong to the value instead of following a flow name.
+        if not equals or not flow.isidentifier():
+            flow = "*"
             value = text
-        if saga in values:
+        if flow in values:
             raise config_error(
-                f"{option}: there are two {kind} for {'all flows' if saga == '*' else saga}"
+                f"{option}: there are two {kind} for {'all flows' if flow == '*' else flow}"
             )
-        values[saga] = value
+        values[flow] = value
     return values
 
 

@@ -10,8 +10,8 @@ from raytx.client.array_values import as_python, plain
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.core.load.admission import check_deadline
 from raytx.orchestrator.definitions.asked import EPOCH, MS
+from raytx.orchestrator.definitions.definition import NAME, check_key, in_ms
 from raytx.orchestrator.definitions.event import Event, check_item
-from raytx.orchestrator.definitions.saga import NAME, check_key, in_ms
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input, wrong_type
 from raytx.orchestrator.limits import (
     ECHO_CHARS_MAX,
@@ -31,7 +31,7 @@ QUERY_S_MAX = 24 * 60 * 60
 
 def checked_deadline(deadline: int | timedelta) -> int:
     deadline_ms = in_ms(plain(deadline))
-    # On the wire, 0 means the saga's own deadline.
+    # On the wire, 0 means the flow's own deadline.
     check_deadline(deadline_ms or -1)
     return deadline_ms
 

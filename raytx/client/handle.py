@@ -21,7 +21,7 @@ from raytx.client.own_locks import own_transactions
 from raytx.lending.concurrency.forks import after_silent_fork
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.core.flows.progress import results_so_far
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

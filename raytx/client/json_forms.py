@@ -23,10 +23,10 @@ from raytx.client.handle import (
 from raytx.client.spelling import check_names, typo_in_event
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.app_styles import result_source, saga_source, value_model
+from raytx.orchestrator.application.app_styles import flow_source, result_source, value_model
 from raytx.orchestrator.definitions.asked import Target
+from raytx.orchestrator.definitions.definition import Definition, Step
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.commits import FeedCommit
@@ -57,7 +57,7 @@ _COPIED = ("transaction", "results_missing", "code", "message", "service", "step
 
 def json_outcome(
     app: App,
-    saga: str,
+    flow: str,
     found: Outcome | Waiting,
     stored: StoredTransaction | None,
     styles: JsonStyles = NO_STYLES,
@@ -66,9 +66,9 @@ def json_outcome(
 ) -> dict[str, Any]:
     """Convert an outcome, or the progress of a sleeping flow, to JSON.
 
-    `saga` may be "" if the saga is unknown. See `needs_log` for when `stored` is needed.
+    `flow` may be "" if the flow is unknown. See `needs_log` for when `stored` is needed.
     """
-    values = _Values(app, saga, found.transaction, stored, styles, redacted=redacted)
+    values = _Values(app, flow, found.transaction, stored, styles, redacted=redacted)
     results = {result.step: values.result(result.step, result.result) for result in found.encoded}
     if isinstance(found, Waiting):
         since, until = (iso(round(time.timestamp() * 1000)) for time in (found.since, found.until))
@@ -129,19 +129,19 @@ def json_returned(app: App, stored: StoredTransaction, styles: JsonStyles = NO_S
 
 
 def needs_log(
-    app: App, saga: str, found: Outcome | Waiting, styles: JsonStyles = NO_STYLES
+    app: App, flow: str, found: Outcome | Waiting, styles: JsonStyles = NO_STYLES
 ) -> bool:
     """Return whether the log must be read to determine the models of these results."""
     if styles.replaced and styles.replaced[-1][0] > began_ms_of(found.transaction):
         return True
-    sagas = _candidates(app, saga, None)
-    if saga and len(sagas) == 1 and not sagas[0].is_flow:
+    flows = _candidates(app, flow, None)
+    if flow and len(flows) == 1 and not flows[0].is_flow:
         return False
     choices = [
-        [*_result_models(app, sagas, result.step, logged=None).values()] for result in found.encoded
+        [*_result_models(app, flows, result.step, logged=None).values()] for result in found.encoded
     ]
     if isinstance(found, Outcome) and found.encoded_value:
-        choices.append([value_model(saga) for saga in sagas if saga.is_flow])
+        choices.append([value_model(flow) for flow in flows if flow.is_flow])
     return any(
         len({None if not model or is_plain_in_json(model) else model for model in models}) > 1
         for models in choices
@@ -204,7 +204,7 @@ def exact_requests(app: App, queries: Queries) -> Queries:
 
 def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[type[BaseModel]]:
     """Return the possible models of an event. If the transaction is known, there is only one."""
-    flows = (saga for saga in _candidates(app, "", stored) if isinstance(saga, Flow))
+    flows = (one for one in _candidates(app, "", stored) if isinstance(one, Flow))
     models = list(
         dict.fromkeys(flow.by_event[name].body_model for flow in flows if name in flow.by_event)
     )
@@ -232,7 +232,7 @@ class _Values:
     def __init__(
         self,
         app: App,
-        saga: str,
+        flow: str,
         transaction: str,
         stored: StoredTransaction | None,
         styles: JsonStyles,
@@ -244,27 +244,27 @@ class _Values:
         self._redacted = redacted
         self._transaction = transaction
         self._begun = stored.begun if stored else None
-        self._sagas = _candidates(app, saga, stored)
+        self._flows = _candidates(app, flow, stored)
         self._steps = _logged_steps(stored)
         self._reformatted: list[str] = []
 
     def input(self, payload: bytes) -> Any:
-        return self._of_saga("input", [saga.input for saga in self._sagas], payload)
+        return self._of_flow("input", [flow.input for flow in self._flows], payload)
 
     def returned(self, payload: bytes) -> Any:
-        models = [value_model(saga) for saga in self._sagas if saga.is_flow]
-        return self._of_saga("value", models, payload)
+        models = [value_model(flow) for flow in self._flows if flow.is_flow]
+        return self._of_flow("value", models, payload)
 
     def result(self, step: str, payload: bytes) -> Any:
-        models = _result_models(self._app, self._sagas, step, self._steps.get(step))
+        models = _result_models(self._app, self._flows, step, self._steps.get(step))
         source = next(iter(models), "") if self._begun else ""
         return self._convert(f"results.{step}", source, dict.fromkeys(models.values()), payload)
 
     def notice(self) -> dict[str, list[str]]:
         return {"reformatted": self._reformatted} if self._reformatted else {}
 
-    def _of_saga(self, part: str, models: Iterable[_Model], payload: bytes) -> Any:
-        source = saga_source(self._begun.saga, self._begun.version, part) if self._begun else ""
+    def _of_flow(self, part: str, models: Iterable[_Model], payload: bytes) -> Any:
+        source = flow_source(self._begun.saga, self._begun.version, part) if self._begun else ""
         return self._convert(part, source, models, payload)
 
     def _convert(self, name: str, source: str, models: Iterable[_Model], payload: bytes) -> Any:
@@ -296,14 +296,14 @@ def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
         raise misfit(what, error) from None
 
 
-def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[Saga]:
-    """Return the saga versions that a transaction may belong to.
+def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[Definition]:
+    """Return the flow versions that a transaction may belong to.
 
     The transaction's own version comes first if it is known, followed by the others, newest first.
     """
     name, version = (name, None) if stored is None else (stored.begun.saga, stored.begun.version)
-    found = [saga for saga in app.flows if name in ("", saga.name)]
-    return sorted(found, key=lambda saga: (saga.version != version, -saga.version))
+    found = [flow for flow in app.flows if name in ("", flow.name)]
+    return sorted(found, key=lambda flow: (flow.version != version, -flow.version))
 
 
 def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
@@ -316,18 +316,18 @@ def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
 
 
 def _result_models(
-    app: App, sagas: Iterable[Saga], step_name: str, logged: LoggedStep | None
+    app: App, flows: Iterable[Definition], step_name: str, logged: LoggedStep | None
 ) -> dict[str, _Model]:
     """Return the possible models of a step's result, by their source.
 
     A flow may have several candidates, because it can give any name to any step.
     """
     found: list[Target | Step | LoggedStep] = []
-    for saga in sagas:
-        if isinstance(saga, Flow):
-            found += (target for target in saga.targets.values() if target.part != "perform")
-        elif step_name in saga.by_name:
-            found.append(saga.by_name[step_name])
+    for flow in flows:
+        if isinstance(flow, Flow):
+            found += (target for target in flow.targets.values() if target.part != "perform")
+        elif step_name in flow.by_name:
+            found.append(flow.by_name[step_name])
     models: dict[str, _Model] = {}
     steps = found if logged is None else [logged]
     for step in steps:

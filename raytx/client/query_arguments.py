@@ -8,7 +8,7 @@ from raytx.client.arguments import check_size, encoded_data
 from raytx.client.array_values import plain
 from raytx.client.query_sender import SnapshotQuery
 from raytx.deploy.connection.attachment import Deployment
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX
+from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_encodable
 from raytx.orchestrator.transaction_log.names import unknown_name

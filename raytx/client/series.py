@@ -134,7 +134,7 @@ def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
         spent = log.spent(key) if key and stored is None else None
     if spent is not None:
         raise DefiniteError(ErrorCode.KEY_SPENT, f"{spent.describe()}. Its {_MAY_CONTINUE}")
-    # A key that was cancelled in advance has no saga.
+    # A key that was cancelled in advance has no flow.
     if stored is None or not stored.begun.saga:
         message = f"{key or transaction} is unknown or has expired, so its {_MAY_CONTINUE}"
         raise DefiniteError(ErrorCode.UNKNOWN, message)

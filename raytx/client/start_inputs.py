@@ -15,7 +15,7 @@ from raytx.client.arguments import encoded_data
 from raytx.client.follow import RETRY_S_MAX
 from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
+from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX, Definition
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -43,11 +43,11 @@ class StartInput:
     """The input of one start. `encode` validates it with this program's code."""
 
     def __init__(
-        self, deployment: Deployment, saga: Saga, data: Any, encode: Callable[[Any], bytes]
+        self, deployment: Deployment, flow: Definition, data: Any, encode: Callable[[Any], bytes]
     ) -> None:
-        self.name = str.__str__(saga.name)
+        self.name = str.__str__(flow.name)
         self._deployment = deployment
-        self._saga = saga
+        self._flow = flow
         self._data = data
         self._encode = encode
         self._payload = b""
@@ -100,7 +100,7 @@ class StartInput:
             return error
         if stored is None or stored.begun.saga != self.name:
             return error
-        codec = codec_of(self._saga.input)
+        codec = codec_of(self._flow.input)
         names = fresh_context().run(differing_defaults, codec, self._payload, stored.begun.input)
         if not names:
             return error

@@ -20,9 +20,9 @@ class StartQueue:
     """Used only on the connection's event loop.
 
     Attributes:
-        in_flight_max: how many starts of one saga are sent at a time. The others cause no traffic,
+        in_flight_max: how many starts of one flow are sent at a time. The others cause no traffic,
             and leave the rest of the connection's `waiting_max` requests to other work.
-        turns: enforces that limit, by saga.
+        turns: enforces that limit, by flow.
     """
 
     def __init__(self, waiting_max: int) -> None:

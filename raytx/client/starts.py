@@ -113,10 +113,10 @@ class Start:
             )
 
 
-def is_only_deployed(deployment: Deployment, saga: object) -> bool:
-    """Whether the deployment has a saga that this process's older code lacks."""
-    is_unknown = isinstance(saga, str) and saga not in deployment.app.saga_names
-    return is_unknown and saga in deployment.current_input_shapes()
+def is_only_deployed(deployment: Deployment, flow: object) -> bool:
+    """Whether the deployment has a flow that this process's older code lacks."""
+    is_unknown = isinstance(flow, str) and flow not in deployment.app.saga_names
+    return is_unknown and flow in deployment.current_input_shapes()
 
 
 @contextmanager

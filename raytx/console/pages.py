@@ -209,7 +209,7 @@ def overview(site: Site, request: Request) -> Response:
         is_readable=not observed.unreadable,
         failures=failures,
         causes_max=CAUSES_SHOWN_MAX,
-        sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
+        sagas=flow_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
         subflows=site.queries.subflow_names(),
         plots=plots(site.connection.metrics.points(), site.now_ms()),
     )
@@ -418,14 +418,14 @@ def _overview_metrics(window: MetricsWindow) -> dict[str, tuple[str, str]]:
     }
 
 
-def saga_metrics(
-    recent: MetricsWindow, since_start: MetricsWindow, sagas: Iterable[str]
+def flow_metrics(
+    recent: MetricsWindow, since_start: MetricsWindow, flows: Iterable[str]
 ) -> dict[str, tuple[dict[str, str], str]]:
-    """Return the table cells and the most frequent abort code of each saga.
+    """Return the table cells and the most frequent abort code of each flow.
 
-    The sagas in `sagas` are listed even if they have no transactions.
+    The flows in `flows` are listed even if they have no transactions.
     """
-    names = sorted({*sagas, *since_start.totals("transactions", "saga")})
+    names = sorted({*flows, *since_start.totals("transactions", "saga")})
     rows = {}
     recents = recent.shards.by("saga", names)
     for name, whole in since_start.by("saga", names).items():

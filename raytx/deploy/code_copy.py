@@ -641,7 +641,7 @@ def _read(
         msgspec.json.encode([places, {place: file.sha256 for place, file in files.items()}])
     )
     if working_dir is not None:
-        # Hash the saga definitions too, because code installed on the nodes can change while the
+        # Hash the flow definitions too, because code installed on the nodes can change while the
         # copied files stay the same.
         digest.update(msgspec.json.encode(code.sagas))
     code = msgspec.structs.replace(code, digest=digest.hexdigest()[:12])
@@ -684,10 +684,10 @@ def _is_found(module: str) -> bool:
 
 def _steps_of(app: App) -> dict[str, list[StepShape]]:
     return {
-        f"{saga.name} {saga.version}": [
-            StepShape(step.name, step.service, step.operation) for step in saga.steps
+        f"{flow.name} {flow.version}": [
+            StepShape(step.name, step.service, step.operation) for step in flow.steps
         ]
-        for saga in app.flows
+        for flow in app.flows
     }
 
 

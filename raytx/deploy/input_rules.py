@@ -12,7 +12,7 @@ from contextlib import suppress
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.application.app import App, decimals_of, imported_app
 from raytx.orchestrator.application.app_decimals import context_with, settings_of
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.storage.place import DeploymentRecord, InputRules
 
 
@@ -46,7 +46,7 @@ def _digests_by_field(app: App) -> dict[str, str]:
     }
 
 
-def _defaults_of(flow: Saga) -> list[tuple[str, object]]:
+def _defaults_of(flow: Definition) -> list[tuple[str, object]]:
     # A type of the user's may have no schema.
     with suppress(Exception):
         return list(_defaults_in(flow.input.model_json_schema(), flow.name))

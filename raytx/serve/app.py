@@ -30,8 +30,8 @@ from raytx.client.handle import Handle, Outcome, Waiting, waiting_in
 from raytx.client.locate import named_directory
 from raytx.client.starts import blaming_the_code, is_only_deployed
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -90,7 +90,7 @@ ANSWER_S_MAX: Final = 10.0
 ONGOING_REQUESTS_MAX = 1_000
 # The sender that is recorded for events that arrive without a named token.
 SENDER: Final = "HTTP API"
-# The messages of these errors may name a transaction's id, saga, events or reason for aborting.
+# The messages of these errors may name a transaction's id, flow, events or reason for aborting.
 _DESCRIBE_TRANSACTION: Final = frozenset(
     {
         ErrorCode.TOO_LATE,
@@ -226,8 +226,8 @@ class _Wait(NamedTuple):
     seconds: float
     # A function that finds the transaction in the log.
     find: Find
-    # The saga's name, or empty if the request does not name one.
-    saga: str = ""
+    # The flow's name, or empty if the request does not name one.
+    flow: str = ""
     until_applied: bool = False
     # Whether to answer as soon as a flow falls asleep. A flow whose timer is due before the
     # request's wait ends is still awaited.
@@ -247,8 +247,8 @@ class HttpApi:
         pages = ApiPages(client.deployment.app)
         self.app = Starlette(
             routes=[
-                self._route("POST", "/v1/flows/{saga}/transactions", self._submit),
-                self._route("POST", "/v1/flows/{saga}/starts", self._start),
+                self._route("POST", "/v1/flows/{flow}/transactions", self._submit),
+                self._route("POST", "/v1/flows/{flow}/starts", self._start),
                 self._route("GET", "/v1/transactions", self._look_up),
                 self._route("GET", "/v1/transactions/search", self._search),
                 self._route("POST", "/v1/transactions/events/{event}", self._signal),
@@ -324,24 +324,24 @@ class HttpApi:
         return Route(path, answer)
 
     async def _submit(self, request: Request, caller: Caller) -> Response:
-        caller.require("submit", request.path_params["saga"])
-        name = request.path_params["saga"]
+        caller.require("submit", request.path_params["flow"])
+        name = request.path_params["flow"]
         key = requests.key_of(request)
         wait_s = requests.wait_of(request, requests.WAIT_S)
         deadline_ms = requests.deadline_of(request)
         until_applied = requests.wants_applied(request)
         body = await requests.body_of(request)
-        saga = self._client.deployment.app.saga(name)
+        flow = self._client.deployment.app.flow_named(name)
         traceparent = self._traceparent_of(request)
-        data = await requests.parsed(partial(_input_of, saga), body)
+        data = await requests.parsed(partial(_input_of, flow), body)
         at = requests.start_of(request)
-        may_sleep = isinstance(saga, Flow) or at is not None
+        may_sleep = isinstance(flow, Flow) or at is not None
 
         async def submit(data: Any) -> Transaction:
             handle = self._client.submit(
                 name, data, key=key, deadline_ms=deadline_ms, traceparent=traceparent, at=at
             )
-            wait = _Wait(wait_s, _finder(saga, key, data), name, until_applied, may_sleep)
+            wait = _Wait(wait_s, _finder(flow, key, data), name, until_applied, may_sleep)
             return await self._outcome(handle, wait)
 
         async with self._key_errors(caller, key):
@@ -349,13 +349,13 @@ class HttpApi:
         return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
 
     async def _start(self, request: Request, caller: Caller) -> Response:
-        caller.require("submit", request.path_params["saga"])
-        name = request.path_params["saga"]
+        caller.require("submit", request.path_params["flow"])
+        name = request.path_params["flow"]
         key = requests.key_of(request)
         requests.refuse_parameters_except(request, "at")
         with blaming_the_code(applies=is_only_deployed(self._client.deployment, name)):
-            saga = self._client.deployment.app.saga(name)
-        data = await requests.parsed(partial(_input_of, saga), await requests.body_of(request))
+            flow = self._client.deployment.app.flow_named(name)
+        data = await requests.parsed(partial(_input_of, flow), await requests.body_of(request))
         at = requests.start_of(request)
         trace = self._traceparent_of(request)
         async with self._key_errors(caller, key):
@@ -504,18 +504,18 @@ class HttpApi:
     async def _require_for_transaction(
         self, request: Request, caller: Caller, right: Right
     ) -> None:
-        """Refuse a caller who lacks a right for the saga of the request's transaction."""
+        """Refuse a caller who lacks a right for the flow of the request's transaction."""
         if caller.has_all(right):
             return
         caller.require_any(right)
         stored = await self._read_log(partial(_find, requests.identity_of(request)))
         if stored is None:
-            # Do not ask a shard, because a transaction of any saga may take the key meanwhile.
+            # Do not ask a shard, because a transaction of any flow may take the key meanwhile.
             problem = "no transaction has this id or key"
             if right == "cancel":
                 problem += ", and only a token that may cancel all flows can cancel an unused key"
             raise DefiniteError(ErrorCode.UNKNOWN, problem)
-        # A key that was cancelled before it was submitted has no saga and no content.
+        # A key that was cancelled before it was submitted has no flow and no content.
         if stored.begun.saga:
             caller.require(right, stored.begun.saga, "a transaction of this flow")
 
@@ -548,13 +548,13 @@ class HttpApi:
             while time.monotonic() < until_s + ANSWER_S_MAX:
                 with suppress(TimeoutError):
                     found = await self._progress(handle, wait, until_s)
-                    return await self._document(found, handle.key, wait.saga)
+                    return await self._document(found, handle.key, wait.flow)
                 if handle.last_wait is not None:
                     # The handle's polls are up to 5 s apart, so the flow may have moved on since
                     # the last one.
                     with suppress(TimeoutError):
                         asleep = await self._within(handle.waiting(), RECHECK_S)
-                        return await self._document(asleep or await handle, handle.key, wait.saga)
+                        return await self._document(asleep or await handle, handle.key, wait.flow)
                 # Ignore a failure to read the log, because the handle may still get the outcome.
                 with suppress(IndefiniteError):
                     stored = await self._read_log(wait.find)
@@ -602,13 +602,13 @@ class HttpApi:
         styles = self._client.deployment.record.json_styles
         return as_document(wait, begun.key, app, begun.saga, stored, styles=styles)
 
-    async def _document(self, found: Outcome | Waiting, key: str, saga: str) -> Transaction:
+    async def _document(self, found: Outcome | Waiting, key: str, flow: str) -> Transaction:
         app = self._client.deployment.app
         stored = None
         styles = self._client.deployment.record.json_styles
-        if json_forms.needs_log(app, saga, found, styles):
+        if json_forms.needs_log(app, flow, found, styles):
             stored = await self._read_log(partial(_find, {"transaction": found.transaction}))
-        return as_document(found, key, app, saga, stored, styles=styles)
+        return as_document(found, key, app, flow, stored, styles=styles)
 
     async def _within(self, handle: Awaitable[Any], limit_s: float) -> Any:
         async with asyncio.timeout(POLL_S if self._ending else limit_s) as wait:
@@ -654,16 +654,16 @@ def _data_response(document: Any) -> Response:
     return Response(encode(document), media_type="application/json")
 
 
-def _input_of(saga: Saga, body: bytes) -> Any:
+def _input_of(flow: Definition, body: bytes) -> Any:
     document = requests.json_of(body)
     try:
-        return fresh_context().run(exact_input, saga.input, document)
+        return fresh_context().run(exact_input, flow.input, document)
     except ValidationError as error:
-        raise misfit(saga.name, error) from None
+        raise misfit(flow.name, error) from None
     except TypeError as error:
         # One of the app's validators raised this error. Report it as invalid input, as
         # `Saga.encode_input` does.
-        raise invalid_input(f"{saga.name}: TypeError: {error}") from None
+        raise invalid_input(f"{flow.name}: TypeError: {error}") from None
 
 
 async def _in_either_spelling(
@@ -681,17 +681,17 @@ async def _in_either_spelling(
         return await submit(short)
 
 
-def _finder(saga: Saga, key: str, data: Any) -> Find:
+def _finder(flow: Definition, key: str, data: Any) -> Find:
     def find(log: LogReader) -> StoredTransaction | None:
         stored = log.by_key(key)
         if stored is None:
             return None
         # Ignore a transaction that has the same key but a different input, because this request is
         # then about to be refused.
-        payload = saga.encode_input(data)
+        payload = flow.encode_input(data)
         begun = stored.begun
-        is_same = input_fingerprint(saga.name, payload) == begun.fingerprint or (
-            begun.saga == saga.name and is_same_value(codec_of(saga.input), payload, begun.input)
+        is_same = input_fingerprint(flow.name, payload) == begun.fingerprint or (
+            begun.saga == flow.name and is_same_value(codec_of(flow.input), payload, begun.input)
         )
         return stored if is_same else None
 

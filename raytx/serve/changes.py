@@ -18,7 +18,7 @@ from raytx.serve.tokens import Caller
 async def change_page(
     deployment: Deployment, request: Request, caller: Caller, is_ending: Callable[[], bool]
 ) -> ChangePage:
-    """Return the next changes of the sagas that the caller may follow, waiting for one if asked."""
+    """Return the next changes of the flows that the caller may follow, waiting for one if asked."""
     caller.require_any("changes")
     after, limit = requests.changes_of(request)
     until_s = time.monotonic() + requests.wait_of(request, 0)

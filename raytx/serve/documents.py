@@ -296,13 +296,13 @@ def as_document(
     found: Outcome | Waiting,
     key: str,
     app: App,
-    saga: str,
+    flow: str,
     stored: StoredTransaction | None,
     *,
     styles: JsonStyles = NO_STYLES,
 ) -> Transaction:
     """Build the document of an outcome or a sleeping flow, hiding server paths and source lines."""
-    fields = json_outcome(app, saga, found, stored, styles)
+    fields = json_outcome(app, flow, found, stored, styles)
     if isinstance(found, Waiting):
         fields |= {"status": OPEN, "waiting": Wait(**fields["waiting"])}
     else:

@@ -22,8 +22,8 @@ from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
+from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import ITEM_CHARS_MAX
 from raytx.orchestrator.transaction_log.queries import STATES
@@ -100,16 +100,16 @@ class ApiPages:
         return openapi_document(newest(self._app.flows), self._app)
 
 
-def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
-    """Build the OpenAPI document for the given sagas and the app's events and queries.
+def openapi_document(flows: Mapping[str, Definition], app: App | None = None) -> Json:
+    """Build the OpenAPI document for the given flows and the app's events and queries.
 
     The document's paths are relative to the server's base path.
     """
-    events = _events(app.flows if app else sagas.values())
+    events = _events(app.flows if app else flows.values())
     queries = _queries(app)
     models, schemas = _model_schemas(
         [
-            *(saga.input for saga in sagas.values()),
+            *(flow.input for flow in flows.values()),
             *(model for found in events.values() for model in found),
             *(query.request for query in queries.values()),
         ],
@@ -128,8 +128,8 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
     _, own = msgspec.json.schema_components(kinds, ref_template=f"{_SCHEMAS}{_OWN}{{name}}")
     schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
     paths = {
-        f"/v1/flows/{name}/{path}": {"post": describe(saga, models[saga.input, _IN])}
-        for name, saga in sagas.items()
+        f"/v1/flows/{name}/{path}": {"post": describe(flow, models[flow.input, _IN])}
+        for name, flow in flows.items()
         for path, describe in (("transactions", _submit), ("starts", _start))
     }
     return {
@@ -146,10 +146,10 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
     }
 
 
-def _events(sagas: Iterable[Saga]) -> dict[str, list[type[BaseModel]]]:
+def _events(flows: Iterable[Definition]) -> dict[str, list[type[BaseModel]]]:
     """Return each event's models, including those of older flows that may still be sleeping."""
     found: dict[str, list[type[BaseModel]]] = {}
-    for event in (event for saga in sagas if isinstance(saga, Flow) for event in saga.events):
+    for event in (event for flow in flows if isinstance(flow, Flow) for event in flow.events):
         if event.body_model not in found.setdefault(event.name, []):
             found[event.name].append(event.body_model)
     return found
@@ -316,31 +316,31 @@ def _read(summary: str, description: str, request: Json, answer: Json, wrong: st
     }
 
 
-def _submit(saga: Saga, schema: Json) -> Json:
+def _submit(flow: Definition, schema: Json) -> Json:
     key = _parameter(
         KEY_HEADER,
         "header",
         f"Names the transaction, 1 to {KEY_BYTES_MAX} bytes. The same key and body always refer "
         "to the same transaction.",
     )
-    about = f"Time until the decision; {saga.deadline_ms} by default."
+    about = f"Time until the decision; {flow.deadline_ms} by default."
     deadline = _integer("deadline_ms", about, minimum=1, maximum=DEADLINE_MS_MAX)
     at = _parameter("at", "query", "When to start; by default, at once.", format="date-time")
-    operation = _operation(f"Submit {saga.name}", [key, deadline, at, _until()], WAIT_S)
+    operation = _operation(f"Submit {flow.name}", [key, deadline, at, _until()], WAIT_S)
     operation["responses"] = _responses("Transaction", _SUBMIT_STATUSES)
     content: Json = {"schema": schema}
-    # The saga may have no example, or an example that cannot be represented as JSON.
+    # The flow may have no example, or an example that cannot be represented as JSON.
     with suppress(RaytxError, ValueError):
-        example = fresh_context().run(lambda: saga.sample(0).model_dump_json(by_alias=True))
+        example = fresh_context().run(lambda: flow.sample(0).model_dump_json(by_alias=True))
         content["example"] = json.loads(example)
     operation["requestBody"] = {"required": True, "content": {"application/json": content}}
     return operation
 
 
-def _start(saga: Saga, schema: Json) -> Json:
-    submit = _submit(saga, schema)
+def _start(flow: Definition, schema: Json) -> Json:
+    submit = _submit(flow, schema)
     return submit | {
-        "summary": f"Start {saga.name} without a caller",
+        "summary": f"Start {flow.name} without a caller",
         "description": "Answers once the transaction is stored. No outage aborts it afterwards.",
         "parameters": [one for one in submit["parameters"] if one["name"] in (KEY_HEADER, "at")],
         "responses": _responses("Started", _START_STATUSES),

@@ -14,7 +14,7 @@ from urllib.parse import unquote_to_bytes
 
 from starlette.requests import Request
 
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX
+from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.transaction_log.queries import TransactionQuery

@@ -152,9 +152,9 @@ def read_tokens(path: Path) -> list[Token]:
 
 def check_rights(tokens: Iterable[Token], app: App) -> None:
     """Raise E_CONFIG if a right names something that the app does not have."""
-    known: dict[str, set[str]] = dict.fromkeys(_VERBS, {saga.name for saga in app.flows})  # noqa: RUF024 - never changed
+    known: dict[str, set[str]] = dict.fromkeys(_VERBS, {flow.name for flow in app.flows})  # noqa: RUF024 - never changed
     known["events"] = {
-        event for saga in app.flows if isinstance(saga, Flow) for event in saga.by_event
+        event for flow in app.flows if isinstance(flow, Flow) for event in flow.by_event
     }
     known["queries"] = {
         f"{service.name}.{name}"

@@ -3,8 +3,8 @@
 Outcomes are read from the transaction log, so no outcome is lost when this process exits. The file
 `webhooks.json` records how far the log was read, and which outcomes still await a 2xx response.
 
-Every limit applies per saga, so a hung receiver or an unavailable service delays no other saga. A
-saga with too many undelivered outcomes falls behind in the log and catches up later.
+Every limit applies per flow, so a hung receiver or an unavailable service delays no other flow. A
+flow with too many undelivered outcomes falls behind in the log and catches up later.
 
 A 429 or 503 with `Retry-After` pauses the deliveries to its URL. A key that was cancelled before
 its submit gets no webhook.
@@ -56,11 +56,11 @@ from raytx.orchestrator.wire.records import Decided, StoredTransaction
 from raytx.serve.documents import Event, as_document, encode
 
 STATE_SCHEMA: Final = 1
-# This key selects the URL for all sagas that have none of their own.
-ALL_SAGAS: Final = "*"
-# Once this many outcomes of a saga are waiting for a 2xx response, reading pauses for that saga.
+# This key selects the URL for all flows that have none of their own.
+ALL_FLOWS: Final = "*"
+# Once this many outcomes of a flow are waiting for a 2xx response, reading pauses for that flow.
 WAITING_MAX: Final = 1_000
-# The maximum number of concurrent requests for one saga.
+# The maximum number of concurrent requests for one flow.
 SENDING_MAX: Final = 32
 # The maximum number of records that one pass over the log reads.
 READ_MAX: Final = 10_000
@@ -83,7 +83,7 @@ class WebhookState(msgspec.Struct, frozen=True):
         log: the log's uuid.
         history: together with `sequence`, the `ReadPosition` of the last record read.
         waiting: the transactions whose outcome was read but has not been accepted by its receiver.
-        behind: the last record read for each saga that has fallen behind `sequence`.
+        behind: the last record read for each flow that has fallen behind `sequence`.
     """
 
     schema: int
@@ -95,30 +95,30 @@ class WebhookState(msgspec.Struct, frozen=True):
 
 
 class _Delivery(NamedTuple):
-    saga: str
+    flow: str
     task: asyncio.Task[None]
 
 
 class Webhooks:
     """Sends outcomes while its `async with` block runs. Only one process per machine sends.
 
-    `urls` maps saga names to URLs, and the key "*" covers all other sagas. `secret` may be such a
+    `urls` maps flow names to URLs, and the key "*" covers all other flows. `secret` may be such a
     mapping too. An unusable URL, secret or proxy raises E_CONFIG.
     """
 
     def __init__(
         self, client: Client, urls: Mapping[str, str], secret: str | Mapping[str, str]
     ) -> None:
-        for saga, url in urls.items():
+        for flow, url in urls.items():
             if not is_http_url(url):
-                raise config_error(f"the webhook of {saga} must be a URL such as https://HOST/PATH")
-            if saga != ALL_SAGAS:
-                client.deployment.app.saga(saga)
+                raise config_error(f"the webhook of {flow} must be a URL such as https://HOST/PATH")
+            if flow != ALL_FLOWS:
+                client.deployment.app.flow_named(flow)
         configured_proxy()
         self._client = client
         signers = _signers(client.deployment.app, urls, secret)
         by_url = {url: _Receiver(url, signers) for url in urls.values()}
-        self._receivers = {saga: by_url[url] for saga, url in urls.items()}
+        self._receivers = {flow: by_url[url] for flow, url in urls.items()}
         self._place = client.deployment.place
         self._path = self._place.webhooks_path
         self._log = ""
@@ -131,8 +131,8 @@ class Webhooks:
 
     @property
     def sockets_max(self) -> int:
-        sagas = {saga.name for saga in self._client.deployment.app.flows}
-        return SENDING_MAX * len(sagas if ALL_SAGAS in self._receivers else self._receivers)
+        flows = {flow.name for flow in self._client.deployment.app.flows}
+        return SENDING_MAX * len(flows if ALL_FLOWS in self._receivers else self._receivers)
 
     async def __aenter__(self) -> Self:
         lock = os.open(
@@ -171,7 +171,7 @@ class Webhooks:
             try:
                 if not self._log:
                     await asyncio.to_thread(self._load)
-                waiting = Counter(delivery.saga for delivery in self._waiting.values())
+                waiting = Counter(delivery.flow for delivery in self._waiting.values())
                 # Do not await anything between this read and the queueing of its outcomes, because
                 # every outcome that counts as read must already be queued.
                 self._position, self._behind, found = await asyncio.to_thread(self._read, waiting)
@@ -208,25 +208,25 @@ class Webhooks:
     def _read(
         self, waiting: Counter[str]
     ) -> tuple[ReadPosition, dict[str, int], list[TransactionSummary]]:
-        """Read new decisions for the sagas that are below their limit of undelivered outcomes.
+        """Read new decisions for the flows that are below their limit of undelivered outcomes.
 
-        Returns the new position, the sagas that have fallen behind that position, and the decided
+        Returns the new position, the flows that have fallen behind that position, and the decided
         transactions.
         """
         with open_log(self._place) as log:
             history, head = log.resume(self._position)
             # A failover may have cut off the end of the log.
-            behind = {saga: min(last, head) for saga, last in self._behind.items()}
+            behind = {flow: min(last, head) for flow, last in self._behind.items()}
             found = [summary for summary in map(log.lookup, self._left_over) if summary is not None]
             waiting.update(summary.saga for summary in found)
-            for saga in [saga for saga in behind if waiting[saga] < WAITING_MAX]:
+            for flow in [flow for flow in behind if waiting[flow] < WAITING_MAX]:
                 more, last = _catch_up(
-                    log, saga, behind.pop(saga), head, WAITING_MAX - waiting[saga]
+                    log, flow, behind.pop(flow), head, WAITING_MAX - waiting[flow]
                 )
                 found += more
-                waiting[saga] += len(more)
+                waiting[flow] += len(more)
                 if last < head:
-                    behind[saga] = last
+                    behind[flow] = last
             for record in islice(log.records_after(head), READ_MAX):
                 head = record.sequence
                 one = _decided(log, record)
@@ -240,11 +240,11 @@ class Webhooks:
         return ReadPosition(history, head), behind, found
 
     def _receiver_of(self, found: TransactionSummary) -> _Receiver | None:
-        # A key that was cancelled before its submit has no saga, and a failover may have lost the
+        # A key that was cancelled before its submit has no flow, and a failover may have lost the
         # decision.
         if not found.saga or not found.decided_ms:
             return None
-        return self._receivers.get(found.saga) or self._receivers.get(ALL_SAGAS)
+        return self._receivers.get(found.saga) or self._receivers.get(ALL_FLOWS)
 
     def _start(self, found: TransactionSummary) -> None:
         # After a failover, a transaction may be decided a second time.
@@ -302,7 +302,7 @@ class Webhooks:
 
 
 class _Receiver:
-    """One URL, which several sagas may share."""
+    """One URL, which several flows may share."""
 
     def __init__(self, url: str, signers: Mapping[str, Signer]) -> None:
         self.connections = Connections(url, ANSWER_S_MAX, None)
@@ -312,14 +312,14 @@ class _Receiver:
         # 410 response, the pause never ends.
         self._paused_until_s = -math.inf
 
-    async def post(self, saga: str, identity: str, body: bytes) -> str:
+    async def post(self, flow: str, identity: str, body: bytes) -> str:
         """Send a webhook once; return the problem, or "" if the receiver accepted the webhook."""
         now_s = asyncio.get_running_loop().time
-        async with self._turns[saga]:
+        async with self._turns[flow]:
             # Loop, because the response to another request may extend the pause meanwhile.
             while (pause_s := self._paused_until_s - now_s()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(pause_s)
-            signer = self._signers.get(saga) or self._signers[ALL_SAGAS]
+            signer = self._signers.get(flow) or self._signers[ALL_FLOWS]
             headers = signer.headers(identity, int(time.time()), body)
             headers["Content-Type"] = "application/json"
             async with asyncio.timeout(ANSWER_S_MAX):
@@ -334,7 +334,7 @@ class _Receiver:
             _LOGGER.error(
                 "the webhook URL of %s at %s answered 410 Gone and is disabled. Its outcomes are "
                 "kept: correct or remove the URL, and restart the server",
-                saga,
+                flow,
                 self.connections.origin,
             )
         return f"status {answer.status}"
@@ -343,28 +343,28 @@ class _Receiver:
 def _signers(
     app: App, urls: Mapping[str, str], secret: str | Mapping[str, str]
 ) -> dict[str, Signer]:
-    secrets = {ALL_SAGAS: secret} if isinstance(secret, str) else secret
-    for saga in secrets.keys() - {ALL_SAGAS}:
-        app.saga(saga)
-    if ALL_SAGAS not in secrets and (unsigned := urls.keys() - secrets.keys()):
+    secrets = {ALL_FLOWS: secret} if isinstance(secret, str) else secret
+    for flow in secrets.keys() - {ALL_FLOWS}:
+        app.flow_named(flow)
+    if ALL_FLOWS not in secrets and (unsigned := urls.keys() - secrets.keys()):
         raise config_error(
             f"the webhook of {min(unsigned)} has no secret. Give it its own, or give one for all "
             "flows"
         )
-    return {saga: Signer(secret) for saga, secret in secrets.items()}
+    return {flow: Signer(secret) for flow, secret in secrets.items()}
 
 
 def _catch_up(
-    log: LogReader, saga: str, after: int, head: int, room: int
+    log: LogReader, flow: str, after: int, head: int, room: int
 ) -> tuple[list[TransactionSummary], int]:
-    """Return a saga's decisions between two log positions, and the last position read."""
+    """Return a flow's decisions between two log positions, and the last position read."""
     found: list[TransactionSummary] = []
     for count, record in enumerate(log.records_after(after)):
         if record.sequence > head:
             break
         if len(found) == room or count == READ_MAX:
             return found, record.sequence - 1
-        if (one := _decided(log, record)) is not None and one.saga == saga:
+        if (one := _decided(log, record)) is not None and one.saga == flow:
             found.append(one)
     return found, head
 

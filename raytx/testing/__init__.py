@@ -1,4 +1,4 @@
-"""Tests for your own sagas and services, without Ray and within seconds."""
+"""Tests for your own flows and services, without Ray and within seconds."""
 
 import typing as _typing
 

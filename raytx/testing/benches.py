@@ -28,7 +28,7 @@ from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app_loop import run_on_app_loop
 from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit, refuse_in_memory
-from raytx.orchestrator.definitions.saga import decode_plain, describe
+from raytx.orchestrator.definitions.definition import decode_plain, describe
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.storage.postgres.url import find_url

@@ -47,7 +47,7 @@ def with_races(
         and rules_of(app, name).refuses(Hazard.UNLOCKED_READ)
         and any(map(is_unlocked_read, harness.statements))
     }
-    racing = [name for name in flows if readers & services_of(app, app.saga(name))]
+    racing = [name for name in flows if readers & services_of(app, app.flow_named(name))]
     found: list[Suspicion] = []
     # These runs may meet states that the app never has, so its exceptions mean nothing.
     with tracebacks_collected():
@@ -64,7 +64,7 @@ def _suspicions(
     app: App, flows: Sequence[str], harnesses: Mapping[str, Any], servers: Servers, jobs: RealJobs
 ) -> Iterator[Suspicion]:
     with ExitStack() as stack:
-        if any(app.web_services.keys() & services_of(app, app.saga(name)) for name in flows):
+        if any(app.web_services.keys() & services_of(app, app.flow_named(name)) for name in flows):
             web = app.web_services.items()
             stand_ins = [recorded_service(one, harnesses[name].answers) for name, one in web]
             opening = on_scratch_databases(with_stand_ins(app, stand_ins), servers)

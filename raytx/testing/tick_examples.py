@@ -22,7 +22,7 @@ def with_tick_examples(app: App) -> App:
     examples = {
         flow: partial(_input_of_tick, schedule)
         for schedule in app.schedules
-        if (flow := app.saga(schedule.saga_name)).example is None
+        if (flow := app.flow_named(schedule.flow_name)).example is None
     }
     if not examples:
         return app

@@ -34,10 +34,10 @@ class Untested:
         self._committed |= {*done.tested} - {*done.uncommitted}
         self._reached = {service for service, _ in exercised.operations}
         self._reached |= {one.service for one in done.contracts if Rule.ANSWERS in one.checks}
-        sagas = [app.saga(name) for name in self._ran]
-        self._family = {member.name for saga in sagas for member in family_of(app, saga)}
-        self._used = {service for saga in sagas for service in services_of(app, saga)}
-        self._names = list(dict.fromkeys(saga.name for saga in app.flows))
+        definitions = [app.flow_named(name) for name in self._ran]
+        self._family = {member.name for flow in definitions for member in family_of(app, flow)}
+        self._used = {service for flow in definitions for service in services_of(app, flow)}
+        self._names = list(dict.fromkeys(flow.name for flow in app.flows))
         self._is_whole = done.is_whole_app and not plan.sweep_run
 
     def reasons(self) -> Iterator[tuple[str, str]]:
@@ -73,5 +73,5 @@ class Untested:
             return ""
         if name in self._family:
             return _UNREACHED
-        saga = self._app.saga(name)
-        return _NO_EXAMPLE if saga.example is None else "the command names another flow"
+        flow = self._app.flow_named(name)
+        return _NO_EXAMPLE if flow.example is None else "the command names another flow"

@@ -61,7 +61,7 @@ class Orders:
 
     def submit(self):
         work = self.workload.work(next(self.numbers))
-        self.accepted.append(self.client.submit(work.saga, work.input, key=work.key))
+        self.accepted.append(self.client.submit(work.flow, work.input, key=work.key))
         return self.accepted[-1]
 
     def attempt(self, wait_s):

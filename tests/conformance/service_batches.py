@@ -13,7 +13,7 @@ from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.steps.ledger import Key, Retention, Row
 from raytx.actors.runtime.steps.work import UNASKED, Work
 from raytx.actors.runtime.stored_state.store import Store, row_of
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.sqlite.long_requests import INLINE_BYTES_MAX
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.wire.ids import began_ms_of, make_id

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raytx.admin.audit.rules import ExpectedRows, Found, Verdict, judge
 from raytx.orchestrator.application.participant import StepState
-from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.definitions.definition import Step
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.records import TransactionState
 

@@ -15,7 +15,7 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

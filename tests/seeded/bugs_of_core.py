@@ -110,8 +110,8 @@ CORE: Final = (
         (
             Edit(
                 f"{_RECOVERY}._load_input",
-                "txn.saga.decode_input(txn.begun.input)",
-                "txn.saga.sample(0)",
+                "txn.definition.decode_input(txn.begun.input)",
+                "txn.definition.sample(0)",
             ),
         ),
     ),

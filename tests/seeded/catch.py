@@ -122,7 +122,7 @@ def hunt(bug: Bug, seeds: Iterable[int], options: Options | None = None) -> Caug
 def blackout() -> Scenario:
     """A service dies between write and sync, restarts and answers; then the power fails."""
     app = load_app("raytx.actors.shop:app")
-    order = given(app).submitted("place_order", app.saga("place_order").sample(0))
+    order = given(app).submitted("place_order", app.flow_named("place_order").sample(0))
     dies = order.crash("inventory", "between write and sync")
     return dies.crash("inventory", "on receiving", what="commands", nth=3, power=True)
 

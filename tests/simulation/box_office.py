@@ -268,7 +268,7 @@ class BoxOffice(Driven):
         stored = self.stored(key)
         if (decided := stored.decided) is None:
             return "parked" if stored.parked else "waits"
-        return decided.code or self.app.saga("order").read_value(decided.flow.value)
+        return decided.code or self.app.flow_named("order").read_value(decided.flow.value)
 
     def watch(self, seconds: int) -> Watched:
         """Run until the order is decided or parked, and return its state and the time taken."""

@@ -8,7 +8,8 @@ from pydantic import BaseModel
 
 from raytx.actors.service import Call, NotYet, Refused, Service, State
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.definition import Context, Step
+from raytx.orchestrator.definitions.saga import Saga
 
 
 class Purchase(BaseModel):

@@ -18,7 +18,7 @@ def in_ms(when: datetime | timedelta) -> int:
 
 class Driven(ScriptedCluster):
     def submit(self, saga: str, data, key: str) -> None:
-        payload = self.app.saga(saga).encode_input(data)
+        payload = self.app.flow_named(saga).encode_input(data)
         self.run_as(self.client, self.client.submit, saga, key, payload, 0)
 
     def cancel(self, key: str) -> None:

@@ -30,7 +30,7 @@ from raytx import (
     Tx,
     WaitTimeout,
 )
-from raytx.orchestrator.definitions.saga import Context
+from raytx.orchestrator.definitions.definition import Context
 from raytx.orchestrator.errors import ErrorCode
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.fault_options import OPEN_MAX, OVERTIME_MS, with_aim
@@ -564,7 +564,7 @@ def _receipt(holds: list[str], **when: bool) -> Step:
     )
 
 
-def _saga(number: int) -> Saga:
+def _flow(number: int) -> Saga:
     name = f"saga{number}"
     steps = [
         Step(
@@ -614,7 +614,7 @@ stock = Saga(
 )
 app = App(
     flow.services,
-    [flow, *map(_saga, range(SAGAS)), stock],
+    [flow, *map(_flow, range(SAGAS)), stock],
     [("stock", _example(0))],
     schedules=[hourly],
 )

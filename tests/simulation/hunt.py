@@ -14,7 +14,7 @@ import typer
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import Simulator, tell
 from raytx.testing.simulation.schedule import Run

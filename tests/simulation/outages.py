@@ -32,7 +32,7 @@ WAIT_MS_MAX = 4_000
 TROUBLES = (*[{}] * 4, {"database_errors": 0.01}, {"kills": 1}, {"lose": 0.05})
 
 
-def plan_of(_saga: str, number: int) -> tuple[str, str]:
+def plan_of(_flow: str, number: int) -> tuple[str, str]:
     return PLANS[number // BLOCK % len(PLANS)]
 
 

@@ -53,7 +53,7 @@ class PayoutPlan(NamedTuple):
 
 
 @lru_cache(maxsize=4_096)
-def plan_of(_saga: str, number: int) -> PayoutPlan:
+def plan_of(_flow: str, number: int) -> PayoutPlan:
     draw = random.Random(f"payouts {number}")
     kinds = [draw.choice(_KINDS) for _ in range(draw.randint(1, 5))]
     stores = [draw.choice(_STORES) for _ in kinds]

@@ -36,7 +36,7 @@ class Shop(Tables):
     transact_other = Tables.transact_run
 
 
-def plan_of(_saga: str, number: int) -> tuple[str, ...]:
+def plan_of(_flow: str, number: int) -> tuple[str, ...]:
     """All checkouts of a schedule have the same features."""
     return PLANS[number // BLOCK % len(PLANS)]
 

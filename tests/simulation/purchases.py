@@ -25,7 +25,7 @@ TROUBLES = (
 )
 
 
-def plan_of(_saga: str, number: int) -> list[str]:
+def plan_of(_flow: str, number: int) -> list[str]:
     return [feature for bit, feature in enumerate(FEATURES) if number >> bit & 1]
 
 

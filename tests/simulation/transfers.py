@@ -13,7 +13,7 @@ from functools import cache
 from typing import NamedTuple
 
 from raytx import App, Call, Flow, NotYet, Refused, SerializableService, State, StepError, Tx
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -33,7 +33,7 @@ class Plan(NamedTuple):
 
 
 @cache
-def plan_of(_saga: str, number: int) -> Plan:
+def plan_of(_flow: str, number: int) -> Plan:
     draw = random.Random(number)
     style = random.Random(f"style {number // BLOCK}")
     accounts = draw.sample(range(style.choice((3, 3, 4, 12))), draw.choice((2, 2, 2, 3)))

@@ -15,7 +15,8 @@ from pydantic import BaseModel
 from raytx.actors.service import Refused, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
-from raytx.orchestrator.definitions.saga import Context, RollbackOrder, Saga, Step
+from raytx.orchestrator.definitions.definition import Context, RollbackOrder, Step
+from raytx.orchestrator.definitions.saga import Saga
 
 PLACES = 40
 

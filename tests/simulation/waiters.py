@@ -12,7 +12,7 @@ from functools import cache
 from typing import NamedTuple
 
 from raytx import App, Flow, StepError, Tx
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -39,7 +39,7 @@ class Plan(NamedTuple):
 
 
 @cache
-def plan_of(_saga: str, number: int) -> Plan:
+def plan_of(_flow: str, number: int) -> Plan:
     draw = random.Random(number)
     style = random.Random(f"style {number // BLOCK}")
     role = ("holder", "waiter", "bystander", draw.choice(("waiter", "bystander")))[

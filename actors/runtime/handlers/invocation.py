@@ -15,8 +15,8 @@ from raytx.actors.runtime.handler_state.state import OperationState
 from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error, traceback_end
 from raytx.orchestrator.app_code.write_guard import CodeWriteError
+from raytx.orchestrator.definitions.definition import describe
 from raytx.orchestrator.definitions.no_result import NOT_AN_EXCEPTION
-from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.definitions.tx import Abort
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped

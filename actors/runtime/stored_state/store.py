@@ -102,7 +102,7 @@ class Store:
         self._values: LruCache[str, bytes | None] = LruCache(STATE_ENTRIES_MAX)
         self._prepared: LruCache[Key, Row | None] = LruCache(PREPARED_ROWS_MAX)
         # For each transaction whose rows have been read, the names of all its stored steps. Without
-        # this cache, every step of a saga would reread the rows of all earlier steps.
+        # this cache, every step of a flow would reread the rows of all earlier steps.
         self._steps: dict[str, set[str]] = {}
         self._guesser: KeyGuesser | None = None
         self._locks: Mapping[Key, LockRow | None] = {}

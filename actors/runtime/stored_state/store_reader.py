@@ -23,7 +23,7 @@ from raytx.orchestrator.application.participant import (
     ServiceAudit,
     StepState,
 )
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, StoreError, StoreSnapshot
 from raytx.orchestrator.values.notes import decode_with_types

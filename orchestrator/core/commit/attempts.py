@@ -20,7 +20,7 @@ from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import BuilderError
+from raytx.orchestrator.definitions.definition import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS, RETRY_AFTER_MS_MAX

@@ -17,7 +17,7 @@ from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.states import Phase, Trust
 from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction, unknown_results
-from raytx.orchestrator.definitions.saga import BuilderError
+from raytx.orchestrator.definitions.definition import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import TransactionState
@@ -83,7 +83,7 @@ class Performs:
 
     def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
         """Build a perform's request; return None if its builder fails or may not run yet."""
-        if txn.saga is None:
+        if txn.definition is None:
             why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
             self._attempts.meet_obstacle(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
         elif txn.trust is _SUSPECT:
@@ -103,9 +103,9 @@ class Performs:
 
 def _performs_to_try(txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
     # Only a committed `Saga` has an order among its performs that could spare a full search.
-    if txn.driver.logs_steps or txn.saga is None or txn.state is not _COMMITTING:
+    if txn.driver.logs_steps or txn.definition is None or txn.state is not _COMMITTING:
         return [progress.step for progress in txn.steps.values() if progress.step.is_performed]
     if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
         # The results of all prepares are known, so only the direct successors can be ready.
-        return txn.saga.followers[acknowledged.name]
-    return txn.saga.performs
+        return txn.definition.followers[acknowledged.name]
+    return txn.definition.performs

@@ -15,7 +15,7 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.locks.chains import may_be_misled
 from raytx.orchestrator.core.state.step_progress import AnyStep
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import (
+from raytx.orchestrator.definitions.definition import (
     AbortReason,
     BuilderError,
     Context,
@@ -68,15 +68,15 @@ def build_request(txn: Transaction, step: AnyStep, call: CoreCall) -> bytes:
 
 
 def _build(txn: Transaction, step: Step, new_context: ContextMaker) -> bytes:
-    assert txn.saga is not None
+    assert txn.definition is not None
     if txn.input is None:
         # A recovered transaction may have been decided without its input being decoded.
         try:
-            txn.set_input(txn.saga.decode_input(txn.begun.input))
+            txn.set_input(txn.definition.decode_input(txn.begun.input))
         except DefiniteError as error:
             raise BuilderError(f"cannot read the stored input: {error.message}") from None
     results: dict[str, Any] = {}
-    if names := txn.saga.reads[step.name]:
+    if names := txn.definition.reads[step.name]:
         decoded = txn.results
         for name in filterfalse(decoded.__contains__, names):
             decoded[name] = decode_plain(txn.steps[name].result or b"")

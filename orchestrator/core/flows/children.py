@@ -18,7 +18,7 @@ from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.snapshots import first_failing, order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.values.added_fields import lost_field
 from raytx.orchestrator.wire.messages import (
     ChildTerms,
@@ -38,28 +38,30 @@ class Children:
     _call: CoreCall
     _protocol: TwoPhaseCommit
     _recovery: Recovery
-    _sagas: Mapping[tuple[str, int], Saga]
-    _chosen: Mapping[str, Saga]
+    _flows: Mapping[tuple[str, int], Definition]
+    _chosen: Mapping[str, Definition]
 
-    def versions_for(self, call: SubflowCall | None, name: str, data: bytes) -> Mapping[str, Saga]:
+    def versions_for(
+        self, call: SubflowCall | None, name: str, data: bytes
+    ) -> Mapping[str, Definition]:
         """Return the versions that new transactions run, with an `undo` that can read its input."""
         if not (call and call.is_undo and name in self._chosen):
             return self._chosen
-        versions = (saga for saga in self._sagas.values() if saga.name == name)
+        versions = (flow for flow in self._flows.values() if flow.name == name)
         return {name: _undo_for(data, self._chosen[name], versions)}
 
-    def complete(self, begun: Begun, saga: Saga, request: SubmitRequest) -> Begun:
+    def complete(self, begun: Begun, flow: Definition, request: SubmitRequest) -> Begun:
         """Add what a new child inherits to its record."""
         assert request.called_by is not None
-        calls_providers = self._protocol.receipts.calls_providers(saga)
+        calls_providers = self._protocol.receipts.calls_providers(flow)
         begun = replace(
             begun, called_by=replace(request.called_by, calls_providers=calls_providers)
         )
         terms = request.terms
         if not (terms and terms.runs_as):
             return begun
-        own = saga.has_own_deadline
-        duration_ms = subflows.duration_ms(terms, saga.deadline_ms, has_own_deadline=own)
+        own = flow.has_own_deadline
+        duration_ms = subflows.duration_ms(terms, flow.deadline_ms, has_own_deadline=own)
         return replace(
             begun,
             duration_ms=duration_ms,
@@ -73,9 +75,9 @@ class Children:
             return
         txn.complete_begun(begun)
         call = begun.called_by
-        if not (call and call.is_undo and txn.saga and _accepts(txn.saga, begun.input)):
+        if not (call and call.is_undo and txn.definition and _accepts(txn.definition, begun.input)):
             return
-        if field := _dropped_field(txn.saga, begun.input):
+        if field := _dropped_field(txn.definition, begun.input):
             message = (
                 f"version {begun.version} of flow {begun.saga!r} ignores the field {field!r} of "
                 "the value that it undoes: add the field to its input"
@@ -129,26 +131,26 @@ class Children:
         return chosen.version if chosen and chosen.version != begun.version else 0
 
 
-def _undo_for(value: bytes, chosen: Saga, versions: Iterable[Saga]) -> Saga:
+def _undo_for(value: bytes, chosen: Definition, versions: Iterable[Definition]) -> Definition:
     """Return the version of an `undo` that should read a value.
 
     That is `chosen` if it reads every field, or else the newest later version that does. Failing
     that, it is one that accepts the value, preferably `chosen`. If none does, it is `chosen`.
     """
-    newest_first = sorted(versions, key=lambda saga: -saga.version)
+    newest_first = sorted(versions, key=lambda flow: -flow.version)
     if len(newest_first) == 1:
         return chosen
     dropped = {
-        saga.version: _dropped_field(saga, value) for saga in newest_first if _accepts(saga, value)
+        flow.version: _dropped_field(flow, value) for flow in newest_first if _accepts(flow, value)
     }
-    fitting = [saga for saga in (chosen, *newest_first) if saga.version in dropped]
-    for saga in fitting:
-        if saga.version >= chosen.version and not dropped[saga.version]:
-            return saga
+    fitting = [flow for flow in (chosen, *newest_first) if flow.version in dropped]
+    for flow in fitting:
+        if flow.version >= chosen.version and not dropped[flow.version]:
+            return flow
     return fitting[0] if fitting else chosen
 
 
-def _accepts(undo: Saga, value: bytes) -> bool:
+def _accepts(undo: Definition, value: bytes) -> bool:
     try:
         undo.decode_input(value)
     except Exception:  # noqa: BLE001 - a user's validator may raise anything
@@ -156,7 +158,7 @@ def _accepts(undo: Saga, value: bytes) -> bool:
     return True
 
 
-def _dropped_field(undo: Saga, value: bytes) -> str:
+def _dropped_field(undo: Definition, value: bytes) -> str:
     """Return a field of an accepted value that the flow's input drops, or "" if it keeps all."""
     return lost_field(value, undo.encode_again(value))
 

@@ -33,13 +33,13 @@ class FlowHazards:
         return code == _MISTAKE and self._rules_of(txn).refuses(Hazard.CAUGHT_MISTAKE)
 
     def explain(self, txn: Transaction, message: str) -> str:
-        return refusal_of_mistake(cast("Flow", txn.saga), self._rules_of(txn), message)
+        return refusal_of_mistake(cast("Flow", txn.definition), self._rules_of(txn), message)
 
     def on_return(self, txn: Transaction, value: object) -> Fail | None:
         """Return the fault with which the flow ends, or else let it commit."""
         if not isinstance(value, NoResult):
             return None
-        return fault_of_refusal(cast("Flow", txn.saga), self._rules_of(txn), value)
+        return fault_of_refusal(cast("Flow", txn.definition), self._rules_of(txn), value)
 
     def _rules_of(self, txn: Transaction) -> HazardRules:
         return self._rules.get(txn.begun.saga, DEFAULT_RULES)

@@ -22,7 +22,7 @@ from raytx.orchestrator.core.state.snapshots import first_failing
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.definitions.definition import Step
 from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import Staged, StepAnswer
 from raytx.orchestrator.wire.subflows import earlier_keys

@@ -21,9 +21,9 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.effects import NOT_THE_OWNER, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.recovery.operator_actions import WHO_CHARS_MAX
 from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.definition import Definition, decode_plain
 from raytx.orchestrator.definitions.event import Event, check_item, encode_again
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga, decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     ECHO_CHARS_MAX,
@@ -60,9 +60,9 @@ class Signals:
         held: the events that are waiting for their flow's next wait or decision, by transaction.
     """
 
-    def __init__(self, call: CoreCall, sagas: Mapping[tuple[str, int], Saga]) -> None:
+    def __init__(self, call: CoreCall, flows: Mapping[tuple[str, int], Definition]) -> None:
         self._call = call
-        self._sagas = sagas
+        self._flows = flows
         # The senders of each record that is held or on its way to the log.
         self._senders: dict[Signalled, list[_Sender]] = {}
         self.held: dict[str, list[tuple[Signalled, int]]] = {}
@@ -180,7 +180,7 @@ class Signals:
                 f"{EVENT_BYTES_MAX}",
             )
         first = records.event(request.event, request.item)
-        flow = self._sagas.get((begun.saga, begun.version))
+        flow = self._flows.get((begun.saga, begun.version))
         if first is not None and first.body in (request.body, without_notes(request.body)):
             # The event was accepted earlier, perhaps under a different model.
             return first.body

@@ -22,7 +22,7 @@ from raytx.orchestrator.core.state.driver import SubflowDriver
 from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.wire.messages import Command, KeyCount, Reply
 from raytx.orchestrator.wire.records import WAKE_DEADLINE_MS, Begun, Decided, StepAnswer
 from raytx.orchestrator.wire.subflows import runs_as
@@ -33,7 +33,7 @@ class FlowSubflows(SubflowDriver[Transaction]):
     """Answers from a flow's records and its function; see `FlowDriver` for the arguments."""
 
     _call: CoreCall
-    _newest: Mapping[str, Saga]
+    _newest: Mapping[str, Definition]
     _external: Collection[tuple[str, str]]
 
     def has_called(self, txn: Transaction) -> bool:
@@ -50,14 +50,14 @@ class FlowSubflows(SubflowDriver[Transaction]):
         return would_catch(txn, failure, answers, self._call, self._newest)
 
 
-def times_of_child(begun: Begun, saga: Saga | None) -> tuple[int, int]:
+def times_of_child(begun: Begun, flow: Definition | None) -> tuple[int, int]:
     """Return `Transaction.duration_ms` and `woken_ms` for a child that has not slept.
 
     The child of a parent that has woken counts as woken itself.
     """
     if runs_as(begun) not in RUN_AS_WOKEN:
         return begun.duration_ms, 0
-    is_timed = saga is not None and saga.has_own_deadline
+    is_timed = flow is not None and flow.has_own_deadline
     return begun.duration_ms if is_timed else WAKE_DEADLINE_MS, begun.began_ms
 
 

@@ -1,4 +1,4 @@
-"""Checks the key, saga, deadline and input of a new transaction, and applies pauses."""
+"""Checks the key, flow, deadline and input of a new transaction, and applies pauses."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
+from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.labels import Labels
@@ -26,13 +26,13 @@ OVERLOAD_RETRY_MS_MIN = 10
 
 
 class Needs(NamedTuple):
-    """The services that must be available to admit a saga, in the order of its steps."""
+    """The services that must be available to admit a flow, in the order of its steps."""
 
-    # The saga is refused if any of these services is paused.
+    # The flow is refused if any of these services is paused.
     services: tuple[str, ...] = ()
-    # The saga is refused if the bulkhead of any of these (service, operation) pairs is full.
+    # The flow is refused if the bulkhead of any of these (service, operation) pairs is full.
     operations: tuple[tuple[str, str], ...] = ()
-    # The saga is refused if the circuit breaker of any of these services is open. This field is
+    # The flow is refused if the circuit breaker of any of these services is open. This field is
     # empty for a flow, because a flow may have a fallback for an unavailable service.
     required: tuple[str, ...] = ()
 
@@ -40,38 +40,42 @@ class Needs(NamedTuple):
 NO_NEEDS = Needs()
 
 
-def needs_of(saga: Saga) -> Needs:
-    operations = saga.operations()
+def needs_of(flow: Definition) -> Needs:
+    operations = flow.operations()
     return Needs(
         tuple(dict.fromkeys(service for service, _ in operations)),
         tuple(operations),
-        tuple(dict.fromkeys(step.service for step in saga.prepares)),
+        tuple(dict.fromkeys(step.service for step in flow.prepares)),
     )
 
 
-def newest(sagas: Iterable[Saga]) -> dict[str, Saga]:
-    """Return the highest version of each saga by name, which new transactions run by default."""
-    found: dict[str, Saga] = {}
-    for saga in sagas:
-        if saga.name not in found or found[saga.name].version < saga.version:
-            found[saga.name] = saga
+def newest(flows: Iterable[Definition]) -> dict[str, Definition]:
+    """Return the highest version of each flow by name, which new transactions run by default."""
+    found: dict[str, Definition] = {}
+    for flow in flows:
+        if flow.name not in found or found[flow.name].version < flow.version:
+            found[flow.name] = flow
     return found
 
 
-def chosen(sagas: Mapping[tuple[str, int], Saga], pins: Iterable[Pin]) -> dict[str, Saga]:
-    """Like `newest`, but return the pinned version of each pinned saga."""
+def chosen(
+    flows: Mapping[tuple[str, int], Definition], pins: Iterable[Pin]
+) -> dict[str, Definition]:
+    """Like `newest`, but return the pinned version of each pinned flow."""
     versions = ((pin.saga, pin.version) for pin in pins)
-    return newest(sagas.values()) | {key[0]: sagas[key] for key in versions if key in sagas}
+    return newest(flows.values()) | {key[0]: flows[key] for key in versions if key in flows}
 
 
-def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, BaseModel, str, Labels]:
-    """Validate a submit, and return its saga, decoded input, business key and labels.
+def check(
+    flows: Mapping[str, Definition], request: SubmitRequest
+) -> tuple[Definition, BaseModel, str, Labels]:
+    """Validate a submit, and return its flow, decoded input, business key and labels.
 
     Raises:
         DefiniteError: E_UNKNOWN_SAGA, E_INVALID_INPUT, E_TOO_LARGE.
     """
-    saga = sagas.get(request.saga)
-    if saga is None:
+    flow = flows.get(request.saga)
+    if flow is None:
         raise DefiniteError(
             ErrorCode.UNKNOWN_SAGA,
             f"flow: the deployed app has no flow named {clipped(request.saga, ECHO_CHARS_MAX)!r}",
@@ -80,25 +84,25 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
     if request.traceparent and trace_context.parse(request.traceparent) is None:
         raise invalid_input("traceparent: must be a valid W3C Trace Context header", "traceparent")
     try:
-        data = saga.decode_input(request.input)
+        data = flow.decode_input(request.input)
     except DefiniteError:
         raise
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
-        raise invalid_input(f"{saga.name}: validation raised {type(error).__name__}") from None
-    return saga, data, saga.business_key_of(data), saga.labels_of(data) if saga.labels else ()
+        raise invalid_input(f"{flow.name}: validation raised {type(error).__name__}") from None
+    return flow, data, flow.business_key_of(data), flow.labels_of(data) if flow.labels else ()
 
 
-def accepts(saga: Saga, plain: bytes) -> bool:
+def accepts(flow: Definition, plain: bytes) -> bool:
     """Whether a client with the deployed code could submit this plain data, given as msgpack."""
     try:
-        saga.decode_input(saga.encode_input(decode_plain(plain)))
+        flow.decode_input(flow.encode_input(decode_plain(plain)))
     except BaseException:  # noqa: BLE001 - no exception of a validator may end the shard
         return False
     return True
 
 
 def check_deadline(duration_ms: object) -> None:
-    """Refuse a deadline that is out of range; 0 means the saga's own deadline.
+    """Refuse a deadline that is out of range; 0 means the flow's own deadline.
 
     Raises:
         DefiniteError: E_INVALID_INPUT.
@@ -116,7 +120,7 @@ def retry_after_ms(open_count: int) -> int:
 
 
 class Paused:
-    """The sagas and services that operators have paused; falsy if there are none."""
+    """The flows and services that operators have paused; falsy if there are none."""
 
     def __init__(self, pauses: Pauses) -> None:
         self.pauses = pauses
@@ -125,11 +129,11 @@ class Paused:
     def __bool__(self) -> bool:
         return bool(self.pauses.paused)
 
-    def refusal_of(self, saga: str, services: Iterable[str]) -> str:
-        """Return a refusal message if this saga or one of its services is paused, else ""."""
+    def refusal_of(self, flow: str, services: Iterable[str]) -> str:
+        """Return a refusal message if this flow or one of its services is paused, else ""."""
         needed = set(services)
         for pause in self.pauses.paused:
-            if pause.saga == saga or pause.service in needed:
+            if pause.saga == flow or pause.service in needed:
                 return _describe(pause)
         return ""
 

@@ -66,7 +66,7 @@ class Deferrals:
     def note_reply(self, txn: Transaction, reply: Reply) -> None:
         """Count the success or failure of a perform."""
         progress = txn.steps.get(reply.step)
-        # Starts and signals have no outlet, or one paused saga would hold back those of all others.
+        # Starts and signals have no outlet, or one paused flow would hold back those of all others.
         if (
             progress is None
             or not progress.step.after_commit

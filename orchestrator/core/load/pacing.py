@@ -89,18 +89,18 @@ class Pacer:
     def note_caller(self) -> None:
         """Each submit earns one start, so that busy callers cannot starve the work they cause."""
         self._caller_until_ms = self._call.now_ms + CALLER_MS
-        for saga in self._queues:
-            self._paces[saga].allowance += 1
+        for flow in self._queues:
+            self._paces[flow].allowance += 1
 
     def start(self, txn: Transaction) -> None:
         """Start a transaction's driver, or queue the transaction if it has to wait."""
-        saga = txn.begun.saga
+        flow = txn.begun.saga
         txn.set_paced(is_paced=_may_wait(txn))
-        if txn.is_paced and saga in self._queues:
-            self._queues[saga].append(txn)
-        elif txn.is_paced and not self._paces[saga].take(self._call.now_ms):
-            self._queues[saga] = deque([txn])
-            self._delivery.arm_tick(self._paces[saga].due_ms)
+        if txn.is_paced and flow in self._queues:
+            self._queues[flow].append(txn)
+        elif txn.is_paced and not self._paces[flow].take(self._call.now_ms):
+            self._queues[flow] = deque([txn])
+            self._delivery.arm_tick(self._paces[flow].due_ms)
         else:
             txn.set_paced(is_paced=False)
             txn.driver.start(txn)
@@ -118,8 +118,8 @@ class Pacer:
     def tick(self) -> None:
         now_ms = self._call.now_ms
         tolerance = _WITH_CALLERS if now_ms < self._caller_until_ms else _ALONE
-        for saga, queue in list(self._queues.items()):
-            pace = self._paces[saga]
+        for flow, queue in list(self._queues.items()):
+            pace = self._paces[flow]
             if now_ms < pace.due_ms:
                 continue
             is_late = now_ms - pace.due_ms > tolerance.late_ms
@@ -132,12 +132,12 @@ class Pacer:
             if queue:
                 self._delivery.arm_tick(pace.due_ms)
             else:
-                del self._queues[saga]
+                del self._queues[flow]
 
     def _most_database_steps(self, txn: Transaction, since_ms: int) -> int:
         """Count the background steps at the busiest of a flow's databases that has answered."""
         loads = self._delivery.service_limits.services
-        services = txn.saga.services if isinstance(txn.saga, Flow) else ()
+        services = txn.definition.services if isinstance(txn.definition, Flow) else ()
         databases = (
             loads[service.name]
             for service in services

@@ -50,7 +50,7 @@ class ServiceLimits:
     Each service has a bulkhead, an adaptive timeout, a retry budget and a circuit breaker. The
     bulkhead refuses new transactions while too many steps wait for the service. The timeout follows
     the service's response times, because retries make a slow service slower. Steps that wait for an
-    external call or a lock are counted separately, by operation, and block only the sagas that need
+    external call or a lock are counted separately, by operation, and block only the flows that need
     that operation. Steps that wait on `NotYet` are not counted, and have their own retry budget.
     Nor are after-commit steps that fail or call a provider, because `Outlets` limits those.
     Nor are steps that their service has set aside, because they delay nobody else.

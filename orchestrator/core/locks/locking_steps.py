@@ -32,7 +32,7 @@ from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts, ste
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import (
@@ -67,7 +67,7 @@ class Executions:
     Attributes:
         serializable: the services whose steps are locking steps.
         waits: how many steps have had to wait for a lock, by service.
-        restarts: by saga.
+        restarts: by flow.
     """
 
     def __init__(
@@ -387,9 +387,9 @@ def finishing_execution(decided: Decided, kind: Kind) -> int:
     return decided.execution if kind is Kind.COMMIT else ALL_EXECUTIONS
 
 
-def lock_plan(saga: Saga, serializable: Collection[str]) -> LockPlan:
-    locking = frozenset(step.name for step in saga.prepares if step.service in serializable)
-    gated = (step.name for step in saga.prepares if locking & saga.ancestors[step.name])
+def lock_plan(flow: Definition, serializable: Collection[str]) -> LockPlan:
+    locking = frozenset(step.name for step in flow.prepares if step.service in serializable)
+    gated = (step.name for step in flow.prepares if locking & flow.ancestors[step.name])
     return LockPlan(locking, frozenset(gated) - locking)
 
 

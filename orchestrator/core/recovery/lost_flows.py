@@ -17,7 +17,7 @@ from raytx.orchestrator.core.policy.verdicts import ParkOrder
 from raytx.orchestrator.core.recovery import lost_pivots
 from raytx.orchestrator.core.recovery.served_requests import may_send
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 
 
 class LostFlows:
@@ -26,7 +26,7 @@ class LostFlows:
     def __init__(
         self,
         protocol: TwoPhaseCommit,
-        newest: Mapping[str, Saga],
+        newest: Mapping[str, Definition],
         external: Collection[tuple[str, str]],
     ) -> None:
         self.delays_pivot = partial(lost_pivots.delays, protocol)

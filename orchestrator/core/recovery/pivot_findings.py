@@ -86,11 +86,11 @@ def misfit_of(txn: Transaction, result: bytes) -> str:
 
 
 def _target_of(txn: Transaction, step: LoggedStep) -> Target | None:
-    targets: Mapping[str, Target] = getattr(txn.saga, "targets", {})
+    targets: Mapping[str, Target] = getattr(txn.definition, "targets", {})
     return targets.get(f"{step.service}.{step.operation}")
 
 
 def _is_still_sent(txn: Transaction) -> bool:
     if txn.run_state is not RunState.PARKED:
-        return txn.saga is not None
+        return txn.definition is not None
     return txn.trouble.fault is not None and txn.trouble.fault.retry_ms != NEVER_MS

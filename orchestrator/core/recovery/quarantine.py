@@ -144,7 +144,7 @@ class Trials:
 
 def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
     """Whether the shard must decode the transaction's input and build requests for it."""
-    if txn.saga is None or txn.trust is Trust.QUARANTINED:
+    if txn.definition is None or txn.trust is Trust.QUARANTINED:
         return False
     return stored.decided is None or any(
         progress.step.is_performed and logged_request(progress.step) is None

@@ -21,7 +21,7 @@ from raytx.orchestrator.core.flows.sleepers import Sleepers
 from raytx.orchestrator.core.policy import redrive_rules
 from raytx.orchestrator.core.recovery.operator_actions import problem_of
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.added_fields import lost_field
 from raytx.orchestrator.wire.identities import redrive_identity
@@ -47,7 +47,7 @@ ALREADY_REDRIVEN: Final = "it had already been redriven"
 class Redrives:
     """Proposes new attempts, and holds back the answers to late cancels.
 
-    `refusal` says why no transaction of a saga may begin now. `begin` validates a request against
+    `refusal` says why no transaction of a flow may begin now. `begin` validates a request against
     the version that new transactions run, and returns that version with the request's record.
     """
 
@@ -56,15 +56,15 @@ class Redrives:
         call: CoreCall,
         open_transactions: OpenTransactions,
         sleepers: Sleepers,
-        sagas: Mapping[tuple[str, int], Saga],
+        flows: Mapping[tuple[str, int], Definition],
         *,
         refusal: Callable[[ReplyTo, str], OutcomeMessage | None],
-        begin: Callable[[SubmitRequest], tuple[Saga, Begun]],
+        begin: Callable[[SubmitRequest], tuple[Definition, Begun]],
     ) -> None:
         self._call = call
         self._open = open_transactions
         self._sleepers = sleepers
-        self._sagas = sagas
+        self._flows = flows
         self._refusal = refusal
         self._begin = begin
         # The operator who waits for each proposed attempt.
@@ -162,7 +162,7 @@ class Redrives:
             OrderName.of(old).name,
         )
         start_ms = max(self._call.wall_ms, old.start_ms)
-        saga, begun = self._begin(
+        flow, begun = self._begin(
             SubmitRequest(
                 number=0,
                 key=old.key,
@@ -174,15 +174,15 @@ class Redrives:
                 start_ms=start_ms,
             )
         )
-        if problem := _lost_field(saga, old.input) or self._notified(saga, old, act.include):
+        if problem := _lost_field(flow, old.input) or self._notified(flow, old, act.include):
             raise DefiniteError(ErrorCode.NOT_REDRIVABLE, problem)
         # Redeliveries must still match, even if an earlier release computed the fingerprint.
         return replace(begun, fingerprint=old.fingerprint)
 
-    def _notified(self, chosen: Saga, old: Begun, include: Collection[str]) -> str:
+    def _notified(self, chosen: Definition, old: Begun, include: Collection[str]) -> str:
         """Unlike a flow's, the after-abort steps of a declared saga are not in the log."""
-        saga = self._sagas.get((old.saga, old.version), chosen)
-        has_run = saga.abort_performs and not old.is_flow
+        flow = self._flows.get((old.saga, old.version), chosen)
+        has_run = flow.abort_performs and not old.is_flow
         return redrive_rules.caution("notified") if has_run and "notified" not in include else ""
 
     def _propose(self, caller: ReplyTo, act: ActRequest, attempt: Begun) -> None:
@@ -197,11 +197,11 @@ class Redrives:
         self._call.answer(caller, answer)
 
 
-def _lost_field(saga: Saga, stored: bytes) -> str:
+def _lost_field(flow: Definition, stored: bytes) -> str:
     """Refuse a model that ignores a stored field, since a renamed one would get its default."""
-    if field := lost_field(stored, saga.encode_again(stored)):
+    if field := lost_field(stored, flow.encode_again(stored)):
         return (
-            f"its input has the field {field!r}, which version {saga.version} lacks: deploy or "
+            f"its input has the field {field!r}, which version {flow.version} lacks: deploy or "
             "pin a version that has the field"
         )
     return ""

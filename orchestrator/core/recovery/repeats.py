@@ -8,7 +8,7 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.policy import lost_requests
 from raytx.orchestrator.core.policy.lost_requests import RepeatFacts
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.wire.identities import caller_identity
 from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.messages import SubmitRequest
@@ -33,9 +33,9 @@ class Repeats:
     def take_over(self) -> None:
         self._serving_since_ms = self._call.now_ms
 
-    def lost_run_ms(self, saga: Saga, request: SubmitRequest) -> int:
+    def lost_run_ms(self, flow: Definition, request: SubmitRequest) -> int:
         """Return the `Begun.due_ms` of a repeat. Any flow may start one that calls a provider."""
-        if not (saga.is_flow or self._receipts.calls_providers(saga)):
+        if not (flow.is_flow or self._receipts.calls_providers(flow)):
             return 0
         wall_ms = self._call.wall_ms
         aged_ms = wall_ms - request.age_ms
@@ -57,12 +57,12 @@ class Repeats:
             return ""
         return caller_identity(self.deployment, request.key, fingerprint)
 
-    def is_harmless(self, begun: Begun, saga: Saga | None) -> bool:
+    def is_harmless(self, begun: Begun, flow: Definition | None) -> bool:
         """Whether a repeat may run unchecked, and only passes its doubt on to its children.
 
         Its own databases recognise it by its key. A later loss makes it an order like any other.
         """
-        if saga is None or not begun.is_resubmitted:
+        if flow is None or not begun.is_resubmitted:
             return False
         is_after_loss = epoch_of(begun.transaction) >= self.loss_epoch
-        return is_after_loss and not self._receipts.calls_providers(saga)
+        return is_after_loss and not self._receipts.calls_providers(flow)

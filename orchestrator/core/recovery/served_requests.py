@@ -23,7 +23,7 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.policy import loss_rules
 from raytx.orchestrator.core.policy.loss_rules import served_step
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import BuilderError, Context, Step, decode_plain
+from raytx.orchestrator.definitions.definition import BuilderError, Context, Step, decode_plain
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Parent
@@ -123,10 +123,10 @@ def with_confirmation(finding: Iterable[str], found: str) -> list[str]:
 
 def may_send_declared(call: CoreCall, txn: Transaction, step: Step) -> bool:
     """Like `may_send`, for a step of a `Saga`, of which no result is in the log."""
-    saga = txn.saga
-    if saga is None or step.name not in txn.lost_run.served:
+    flow = txn.definition
+    if flow is None or step.name not in txn.lost_run.served:
         return True
-    results = {name: txn.steps[name].result for name in saga.reads[step.name]}
+    results = {name: txn.steps[name].result for name in flow.reads[step.name]}
     uses: list[bool] = []
 
     def build(instead: Callable[[Any], Any]) -> bytes:
@@ -138,7 +138,7 @@ def may_send_declared(call: CoreCall, txn: Transaction, step: Step) -> bool:
             if name not in txn.lost_run.served or not result:
                 values[name] = instead(values[name])
         transaction = instead(txn.id) if txn.begun.due_ms else txn.id
-        context = Context(transaction, saga.decode_input(txn.begun.input), values)
+        context = Context(transaction, flow.decode_input(txn.begun.input), values)
         with suppress(BuilderError, TookTooLongError):
             return call.limit.call(CALL_S_MAX, step.build, context, call.new_context)
         return b""

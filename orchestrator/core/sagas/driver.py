@@ -36,7 +36,8 @@ from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import BuilderError, RollbackOrder, Saga, Step, steps_of
+from raytx.orchestrator.definitions.definition import BuilderError, Definition, RollbackOrder, Step
+from raytx.orchestrator.definitions.saga import Saga, steps_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, StepResult
@@ -72,13 +73,17 @@ class SagaDriver(Driver[Transaction]):
         self._executions = protocol.executions
         self._services = services
         self._replacements = SagaReplacements(protocol)
-        self._plans: dict[Saga, LockPlan] = {}
+        self._plans: dict[Definition, LockPlan] = {}
 
     def open(
-        self, begun: Begun, saga: Saga | None, epoch: int, stored: StoredTransaction | None = None
+        self,
+        begun: Begun,
+        definition: Definition | None,
+        epoch: int,
+        stored: StoredTransaction | None = None,
     ) -> Transaction:
         txn = Transaction(
-            begun, saga, epoch, self, begun.duration_ms, stored.woken_ms if stored else 0
+            begun, definition, epoch, self, begun.duration_ms, stored.woken_ms if stored else 0
         )
         # An ended transaction is opened only for its results, or for steps that were resolved.
         if stored and stored.replacements and (stored.resolved or not stored.ended_ms):
@@ -87,12 +92,14 @@ class SagaDriver(Driver[Transaction]):
         return txn
 
     def reset_steps(self, txn: Transaction) -> None:
-        if txn.saga is not None and txn.replaced is not None:
+        if txn.definition is not None and txn.replaced is not None:
             self._replacements.add_abandoned(txn)
-        elif txn.saga is not None:
-            txn.add_definition(txn.saga)
+        elif txn.definition is not None:
+            txn.add_definition(txn.definition)
 
-    def definition_of(self, stored: StoredTransaction, deployed: Saga | None) -> Saga | None:
+    def definition_of(
+        self, stored: StoredTransaction, deployed: Definition | None
+    ) -> Definition | None:
         """Return the deployed saga, or a stand-in with the logged steps of an ended commit."""
         if stored.state is not TransactionState.COMMITTED or stored.decided is None:
             return deployed
@@ -143,7 +150,7 @@ class SagaDriver(Driver[Transaction]):
         self._call.enforce(txn, isolation.CHANGED_VOTE)
 
     def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
-        saga = txn.saga
+        saga = txn.definition
         execution = txn.execution
         assert saga is not None
         if execution is None and not txn.counts.votes_missing:
@@ -210,13 +217,15 @@ class SagaDriver(Driver[Transaction]):
         txn.add_step(progress.step).join_entry(progress.execution)
 
     def plan_finish(self, txn: Transaction, decided: Decided) -> FinishPlan:
-        saga = None if decided.decision is _COMMIT else txn.saga
+        saga = None if decided.decision is _COMMIT else txn.definition
         if saga is None or saga.rollback_order is not RollbackOrder.REVERSED:
             return _ALL_AT_ONCE
         return FinishPlan(order=_DependentsFirst(bool(self._executions.serializable)))
 
     def invariants(self, txn: Transaction) -> Iterator[tuple[bool, str]]:
-        is_abandoned = txn.finishing_steps().isdisjoint(txn.saga.by_name if txn.saga else ())
+        is_abandoned = txn.finishing_steps().isdisjoint(
+            txn.definition.by_name if txn.definition else ()
+        )
         yield is_abandoned, "only replaced steps of a saga finish before the decision"
 
     def committed(self, txn: Transaction, decided: Decided, number: int) -> OutcomeMessage:
@@ -232,7 +241,8 @@ class SagaDriver(Driver[Transaction]):
             if progress.result and not progress.step.after_commit
         ]
         incomplete = txn.recovered and (
-            txn.saga is None or len(results) < (decided.outline or txn.saga.outline).count("@")
+            txn.definition is None
+            or len(results) < (decided.outline or txn.definition.outline).count("@")
         )
         return OutcomeMessage(
             number, txn.id, _COMMITTED, results, incomplete=incomplete, applied=txn.is_applied
@@ -281,7 +291,7 @@ class SagaDriver(Driver[Transaction]):
             elif step.name not in gated and not (step.name in locking and execution.stalled):
                 yield step
 
-    def _plan_of(self, saga: Saga) -> LockPlan:
+    def _plan_of(self, saga: Definition) -> LockPlan:
         plan = self._plans.get(saga)
         if plan is None:
             plan = lock_plan(saga, self._executions.serializable)
@@ -291,18 +301,18 @@ class SagaDriver(Driver[Transaction]):
         return plan
 
     def _commit(self, txn: Transaction) -> None:
-        assert txn.saga is not None
+        assert txn.definition is not None
         if txn.lost_run.served and not all(
-            may_send_declared(self._call, txn, step) for step in txn.saga.performs
+            may_send_declared(self._call, txn, step) for step in txn.definition.performs
         ):
             return
         decided = Decided(
             txn.id,
             _COMMIT,
             self._call.wall_ms,
-            outline=txn.saga.outline,
+            outline=txn.definition.outline,
             execution=txn.execution_number,
-            commits=[step.name for step in txn.saga.commit_steps] if txn.replaced else None,
+            commits=[step.name for step in txn.definition.commit_steps] if txn.replaced else None,
             flow=_results_to_log(txn) if txn.begun.start_ms else None,
         )
         self._decisions.decide(txn, decided)
@@ -340,9 +350,9 @@ class _NoInput(BaseModel):
     """The input model of a saga that only collects results."""
 
 
-def _saga_of(txn: Transaction) -> Saga:
-    assert txn.saga is not None
-    return txn.saga
+def _saga_of(txn: Transaction) -> Definition:
+    assert txn.definition is not None
+    return txn.definition
 
 
 def _results_to_log(txn: Transaction) -> FlowEnd | None:

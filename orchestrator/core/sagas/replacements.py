@@ -15,8 +15,8 @@ from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.definition import RollbackOrder
 from raytx.orchestrator.definitions.replaced_steps import abandoned_steps, as_replaced
-from raytx.orchestrator.definitions.saga import RollbackOrder
 from raytx.orchestrator.wire.records import UNANSWERED, Staged
 from raytx.orchestrator.wire.replacements import Replacement, plain_name
 
@@ -30,7 +30,7 @@ class SagaReplacements:
 
         `gated` names the steps whose requests a rerun may change.
         """
-        saga = txn.saga
+        saga = txn.definition
         replaced = txn.replacements()
         name = stale.step.name
         assert saga is not None
@@ -70,10 +70,10 @@ class SagaReplacements:
 
     def add_abandoned(self, txn: Transaction) -> None:
         """Give a transaction without steps its current definition, and the steps to roll back."""
-        assert txn.saga is not None
+        assert txn.definition is not None
         replaced = txn.replacements()
-        txn.add_definition(as_replaced(txn.saga, replaced.stages))
-        steps = abandoned_steps(txn.saga, replaced.stages)
+        txn.add_definition(as_replaced(txn.definition, replaced.stages))
+        steps = abandoned_steps(txn.definition, replaced.stages)
         replaced.delaying = [step.name for step in steps]
         for step in steps:
             # The commit waits for no vote of this step.
@@ -81,11 +81,11 @@ class SagaReplacements:
 
     def must_wait(self, txn: Transaction) -> bool:
         """Send the rollbacks that are due, and return whether the saga has to wait for them."""
-        assert txn.saga is not None
+        assert txn.definition is not None
         replaced = txn.replacements()
         if replaced.awaits_stage:
             return True
-        is_ordered = txn.saga.rollback_order is RollbackOrder.REVERSED
+        is_ordered = txn.definition.rollback_order is RollbackOrder.REVERSED
         for name in replaced.delaying[: 1 if is_ordered else None]:
             if txn.steps[name].phase < Phase.FINISHING:
                 self._protocol.finishing.roll_back_abandoned(txn, txn.steps[name])

@@ -30,11 +30,11 @@ class OpenTransactions:
     Attributes:
         in_doubt: the flows that must stay out of memory until their deciders have answered.
         waiting: ids of the transactions that wait on `NotYet`, or that are parked and have no
-            caller, by saga. Parents are not included.
-        parents: ids of the parents that wait, by saga.
+            caller, by flow. Parents are not included.
+        parents: ids of the parents that wait, by flow.
         unattended: ids of the transactions that have no caller and take a whole slot.
-        started: ids of the transactions that a schedule or a flow has started, by saga.
-        paced: the transactions that `Pacer` holds back, by saga. Some may have gone on already.
+        started: ids of the transactions that a schedule or a flow has started, by flow.
+        paced: the transactions that `Pacer` holds back, by flow. Some may have gone on already.
         on_slot_update: called with the id of a transaction that may have ceased to be idle.
         parent_count: the number of those parents.
         reserved: how many slots those parents have reserved; the length includes these slots.
@@ -95,7 +95,7 @@ class OpenTransactions:
         """Recompute whether a transaction takes a whole slot or is idle."""
         self.on_slot_update(txn.id)
         is_open = txn.id in self.by_id
-        saga = txn.begun.saga
+        flow = txn.begun.saga
         is_parent = is_open and _waits_to_send(txn)
         is_waiting = is_open and not is_parent and (views.is_waiting(txn) or _waits_for_retry(txn))
         if (
@@ -109,9 +109,9 @@ class OpenTransactions:
             self._idle.discard(txn.id)
             if is_open and not views.standing(txn).has_caller:
                 self.unattended.add(txn.id)
-        _set_member(self.waiting, saga, txn.id, is_member=is_waiting)
+        _set_member(self.waiting, flow, txn.id, is_member=is_waiting)
         if is_parent or self.parents:
-            _set_member(self.parents, saga, txn.id, is_member=is_parent)
+            _set_member(self.parents, flow, txn.id, is_member=is_parent)
             self.parent_count = sum(map(len, self.parents.values()))
             self.reserved = min(-(-self.parent_count // PARKED_PER_SLOT), self._reserved_max)
 
@@ -120,15 +120,15 @@ class OpenTransactions:
         return transaction in self._idle
 
     def crowding(self, slots_max: int) -> dict[str, int]:
-        """Return the sagas to blame if waiting transactions fill `slots_max` slots.
+        """Return the flows to blame if waiting transactions fill `slots_max` slots.
 
-        These are the sagas that have at least the average number of waiting transactions.
+        These are the flows that have at least the average number of waiting transactions.
         """
-        counts = {saga: len(waiting) for saga, waiting in self.waiting.items()}
+        counts = {flow: len(waiting) for flow, waiting in self.waiting.items()}
         total = sum(counts.values())
         if total < slots_max * PARKED_PER_SLOT:
             return {}
-        return {saga: count for saga, count in counts.items() if count * len(counts) >= total}
+        return {flow: count for flow, count in counts.items() if count * len(counts) >= total}
 
     def find(self, key: str, transaction: str) -> Transaction | None:
         """Return the open transaction with the given id or, if no id is given, the given key."""
@@ -164,11 +164,11 @@ def _waits_for_retry(txn: Transaction) -> bool:
 
 
 def _set_member(
-    groups: dict[str, set[str]], saga: str, transaction: str, *, is_member: bool
+    groups: dict[str, set[str]], flow: str, transaction: str, *, is_member: bool
 ) -> None:
     if is_member:
-        groups.setdefault(saga, set()).add(transaction)
-    elif saga in groups:
-        groups[saga].discard(transaction)
-        if not groups[saga]:
-            del groups[saga]
+        groups.setdefault(flow, set()).add(transaction)
+    elif flow in groups:
+        groups[flow].discard(transaction)
+        if not groups[flow]:
+            del groups[flow]

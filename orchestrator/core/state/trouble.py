@@ -47,7 +47,7 @@ class Trouble(msgspec.Struct, eq=False):
     # Each step's `Command.looked_up_ms`.
     looked_up_ms: dict[str, int] | None = None
     # For each step that an operator resolved, whether the service's ledger still disagrees. This is
-    # used when the transaction has no steps because the saga is not deployed.
+    # used when the transaction has no steps because the flow is not deployed.
     resolved_steps: dict[str, bool] = {}
     # The replies after which a transaction with many steps might have been deferred.
     replies: int = 0

@@ -160,8 +160,8 @@ class LogContents(Contents):
             self._taken_sequences[txn] = taken_sequence
         for number, *_, data in changes.acts:
             self.acts[number] = stored_act(number, data)
-        for saga, service, data in changes.paused:
-            self.paused[saga, service] = msgspec.msgpack.decode(data, type=Pause)
+        for flow, service, data in changes.paused:
+            self.paused[flow, service] = msgspec.msgpack.decode(data, type=Pause)
         for key in changes.resumed:
             self.paused.pop(key, None)
         for row in changes.owners:
@@ -274,12 +274,12 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
 
     def sleepers(self, transactions: Sequence[str]) -> list[Columns]:
         rows = filter(None, map(self.contents.sleepers.get, transactions))
-        return [(saga, wake_ms, txn, stage) for txn, _, saga, _, stage, _, wake_ms in rows]
+        return [(flow, wake_ms, txn, stage) for txn, _, flow, _, stage, _, wake_ms in rows]
 
     def due(
         self,
         partitions: Collection[int],
-        saga: str,
+        flow: str,
         now_ms: int,
         limit: int,
         after: tuple[int, str] = BEFORE_SLEEPERS,
@@ -288,7 +288,7 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
             (wake_ms, txn, stage)
             for txn, partition, name, _, stage, _, wake_ms in self.contents.sleepers.values()
             if partition in partitions
-            and name == saga
+            and name == flow
             and wake_ms <= now_ms
             and (wake_ms, txn) > after
         )
@@ -296,21 +296,21 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
 
     def first_wakes(self) -> dict[str, int]:
         rows = self.contents.sleepers.values()
-        wakes = ((saga, wake_ms) for _, _, saga, *_, wake_ms in rows)
+        wakes = ((flow, wake_ms) for _, _, flow, *_, wake_ms in rows)
         return dict(sorted(wakes, reverse=True))
 
-    def oldest_sleeper(self, saga: str, version: int, start: str = "") -> str | None:
+    def oldest_sleeper(self, flow: str, version: int, start: str = "") -> str | None:
         rows = self.contents.sleepers.items()
         ids = (
             txn
-            for txn, (_, _, its_saga, its_version, *_) in rows
-            if its_saga == saga and its_version == version
+            for txn, (_, _, its_flow, its_version, *_) in rows
+            if its_flow == flow and its_version == version
         )
         return min((txn for txn in ids if txn >= start), default=None)
 
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         rows = self.contents.sleepers.values()
-        return dict(Counter((saga, version) for _, _, saga, version, *_ in rows))
+        return dict(Counter((flow, version) for _, _, flow, version, *_ in rows))
 
     def vote_rows(self) -> list[Columns]:
         return list(self.contents.votes.values())

@@ -67,7 +67,7 @@ _FLOW_TABLES = statements(
     "CREATE INDEX sleepers_due ON sleepers (wake_ms)",
     "CREATE INDEX sleepers_version ON sleepers (saga, version)",
 )
-_WAKES_BY_SAGA = statements("CREATE INDEX sleepers_due_by_saga ON sleepers (saga, wake_ms)")
+_WAKES_BY_FLOW = statements("CREATE INDEX sleepers_due_by_saga ON sleepers (saga, wake_ms)")
 _LABELS = statements(
     """CREATE TABLE raytx_labels (  -- the labels in each transaction's Begun record
     txn TEXT NOT NULL,
@@ -94,7 +94,7 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _OPERATOR_TABLES,
     TIME_INDEX,
     _FLOW_TABLES,
-    _WAKES_BY_SAGA,
+    _WAKES_BY_FLOW,
     _LABELS,
     # Format 10 changes no table, but earlier releases would ignore its new fields.
     no_table_changes,

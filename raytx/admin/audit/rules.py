@@ -19,9 +19,9 @@ from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, StepState
 from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.definitions.definition import Definition, Step
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.replaced_steps import abandoned_steps, as_replaced
-from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.storage.vote_rows import StoredVotes
 from raytx.orchestrator.wire.records import (
     Decision,
@@ -115,15 +115,15 @@ class ExpectedRows:
     `serializable` lists the names of the serializable services.
     """
 
-    __slots__ = ("committed", "is_flow", "saga", "serializable", "steps")
+    __slots__ = ("committed", "flow", "is_flow", "serializable", "steps")
 
     def __init__(
         self,
-        saga: str,
+        flow: str,
         steps: Sequence[Step] | Mapping[str, Planned],
         serializable: Collection[str] = (),
     ) -> None:
-        self.saga = saga
+        self.flow = flow
         self.serializable = serializable
         self.is_flow = isinstance(steps, Mapping)
         self.steps = (
@@ -253,7 +253,7 @@ def _locked(service: str, row: Row | LedgerRow, execution: int, *, is_held: bool
 def plan_of(
     app: App, stored: StoredTransaction, voted: FlowRecords | None = None
 ) -> ExpectedRows | None:
-    """Return a transaction's plan, or None if the app lacks the transaction's saga version.
+    """Return a transaction's plan, or None if the app lacks the transaction's flow version.
 
     A flow's plan comes from its records. If the ledgers were opened before the records were read,
     `voted` must be the records from before the ledgers were opened. Only the votes in those records
@@ -261,20 +261,20 @@ def plan_of(
     """
     begun = stored.begun
     serializable = app.serializable
-    saga = next(
-        (saga for saga in app.flows if (saga.name, saga.version) == (begun.saga, begun.version)),
+    flow = next(
+        (flow for flow in app.flows if (flow.name, flow.version) == (begun.saga, begun.version)),
         None,
     )
     if stored.flow is None:
-        is_defined = saga is not None and not isinstance(saga, Flow)
-        return _saga_plan(saga, stored, serializable) if saga and is_defined else None
+        is_defined = flow is not None and not isinstance(flow, Flow)
+        return _saga_plan(flow, stored, serializable) if flow and is_defined else None
     steps = _flow_steps(stored, stored.flow, voted or stored.flow)
     for step in stored.direct_steps:
         # A barrier stands for the step, unless a test has given its service a fake.
-        if not (isinstance(saga, Flow) and step.service in saga.faked_services):
+        if not (isinstance(flow, Flow) and step.service in flow.faked_services):
             steps.pop(step.name, None)
     deployed = (
-        {step.name: _planned(step) for step in saga.steps} if isinstance(saga, Flow) else None
+        {step.name: _planned(step) for step in flow.steps} if isinstance(flow, Flow) else None
     )
     logged = _logged(begun.after_abort, Role.AFTER_ABORT)
     for name, planned in (logged | (deployed or {})).items():
@@ -286,7 +286,7 @@ def plan_of(
 
 
 def _saga_plan(
-    saga: Saga, stored: StoredTransaction, serializable: Collection[str]
+    saga: Definition, stored: StoredTransaction, serializable: Collection[str]
 ) -> ExpectedRows:
     plan = ExpectedRows(saga.name, as_replaced(saga, stored.replacements).steps, serializable)
     plan.steps = {**plan.steps} | {
@@ -299,7 +299,7 @@ def _saga_plan(
 def is_named(found: Found, plan: ExpectedRows | None) -> bool:
     """Return whether a plan has a row's step. Only such rows count at a removed service.
 
-    The saga may have been edited when the service was removed, and no actor is left to clean up
+    The flow may have been edited when the service was removed, and no actor is left to clean up
     that service's orphaned lock rows.
     """
     planned = plan.steps.get(found.row.step) if plan else None
@@ -321,7 +321,7 @@ def judge(
     """Judge a transaction that is in the log.
 
     Args:
-        plan: the rows to expect, or None if the app lacks the saga's version. Without a plan,
+        plan: the rows to expect, or None if the app lacks the flow's version. Without a plan,
             missing rows go unnoticed.
         earlier: a function that returns the transaction's state from before the ledgers were
             opened, or None if the transaction had not begun. The function is called only if the
@@ -498,7 +498,7 @@ def _check_definition(
         expected = plan.steps.get(row.step) if plan else None
         if plan is None or (expected and expected[:2] == (service, row.operation)):
             continue
-        source = "the log has" if plan.is_flow else f"saga {plan.saga!r} has"
+        source = "the log has" if plan.is_flow else f"saga {plan.flow!r} has"
         correct = (
             f"not {expected.operation!r} at {expected.service}"
             if expected

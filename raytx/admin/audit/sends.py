@@ -93,7 +93,7 @@ def _wrong_target(
     if target.begun.key != send.key:
         return "has another key"
     if isinstance(send, StartStep):
-        # A key that was cancelled before its start has no saga.
+        # A key that was cancelled before its start has no flow.
         return "" if target.begun.saga in (send.saga, "") else "belongs to another flow"
     # An erasure of either transaction removes the event's item there.
     has_event = target.flow is not None and any(

@@ -172,7 +172,7 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
         if (now_manifest, now_record.code if now_record else "") == (manifest, code):
             snapshots.sort(key=lambda snapshot: snapshot.size)
             # Use the newer record, because a run that started serving in the meantime has stored
-            # its saga definitions in that record.
+            # its flow definitions in that record.
             return _Moment(taken_ms, manifest, now_record, snapshots)
         for snapshot in snapshots:
             snapshot.close()

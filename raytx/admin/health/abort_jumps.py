@@ -39,7 +39,7 @@ Sample = Sequence[TransactionSummary]
 
 
 class AbortJump(NamedTuple):
-    saga: str
+    flow: str
     deployed_ms: int
     # The release under which the share was still normal.
     good: DeployedRelease
@@ -58,7 +58,7 @@ class AbortJump(NamedTuple):
     @property
     def orders(self) -> tuple[str, str]:
         """The flow and the code of the transactions to redrive."""
-        return self.parents or (self.saga, self.example.code)
+        return self.parents or (self.flow, self.example.code)
 
     @property
     def kind(self) -> AbortKind:
@@ -84,8 +84,8 @@ def _all_jumps(
     ]
     if not deploys:
         return
-    for saga in log.names("saga"):
-        decisions = _Decisions(log, saga)
+    for flow in log.names("saga"):
+        decisions = _Decisions(log, flow)
         lasting = set[str]()
         for good, deployed_ms, end_ms in deploys[-DEPLOYS_MAX:]:
             jump = _jump(decisions, good, deployed_ms, end_ms, releases[-1].deployed_ms)
@@ -127,7 +127,7 @@ def _jump(
         aborts = _risen_most(before, after)
         lasts = not end_ms or has_jumped(before, decisions.between(running_ms, 0))
         jump = AbortJump(
-            decisions.saga,
+            decisions.flow,
             deployed_ms,
             good,
             _share(before),
@@ -149,7 +149,7 @@ def _with_parents(log: LogReader, jump: AbortJump, children: Sample) -> AbortJum
         (parent.begun, parent.decided.code)
         for parent in log.load([], ids)
         # A subflow's service has the name of its `do`.
-        if parent.decided and parent.decided.code and parent.decided.service == jump.saga
+        if parent.decided and parent.decided.code and parent.decided.service == jump.flow
     ]
     if not aborted:
         return None
@@ -161,9 +161,9 @@ def _with_parents(log: LogReader, jump: AbortJump, children: Sample) -> AbortJum
 class _Decisions:
     """The decided transactions of one flow. Successive deploys ask for the same periods."""
 
-    def __init__(self, log: LogReader, saga: str) -> None:
+    def __init__(self, log: LogReader, flow: str) -> None:
         self.log = log
-        self.saga = saga
+        self.flow = flow
         self._find = cache(log.find)
 
     def between(self, since_ms: int, until_ms: int, states: Sequence[str] = _DECIDED) -> Sample:
@@ -183,7 +183,7 @@ class _Decisions:
         last_ms = until_ms - 1 if until_ms else None
         queries = (
             TransactionQuery(
-                state, self.saga, since_ms=since_ms, until_ms=last_ms, limit=SAMPLE_MAX
+                state, self.flow, since_ms=since_ms, until_ms=last_ms, limit=SAMPLE_MAX
             )
             for state in states
         )
@@ -193,9 +193,9 @@ class _Decisions:
 
 def _has_orders_left(log: LogReader, jump: AbortJump) -> bool:
     """Whether some aborts are neither redriven nor withdrawn. A redrive takes the newest last."""
-    saga, code = jump.orders
+    flow, code = jump.orders
     query = TransactionQuery(
-        flow=saga,
+        flow=flow,
         code=code,
         since_ms=jump.since_ms,
         until_ms=jump.until_ms or None,

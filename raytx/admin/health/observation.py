@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from raytx.admin.deployed import open_log
 from raytx.admin.health.abort_jumps import AbortJump, abort_jumps
-from raytx.admin.health.failing_sagas import FailingSaga, failing_sagas
+from raytx.admin.health.failing_flows import FailingFlow, failing_flows
 from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.reloads.reload_requests import reload_in_progress
@@ -20,10 +20,10 @@ from raytx.orchestrator.storage.place import (
     Definitions,
     DeployedRelease,
     DeploymentRecord,
+    FlowShape,
     Loss,
     Place,
     ReplicaReport,
-    SagaDefinition,
 )
 from raytx.orchestrator.storage.processes import is_alive, is_local
 from raytx.orchestrator.telemetry.event_log import iso
@@ -64,7 +64,7 @@ class Observed:
     is_inspected: bool = False
     # The transactions whose holds have refused steps.
     holders: Sequence[StoredTransaction] = ()
-    failing_sagas: Sequence[FailingSaga] = ()
+    failing_flows: Sequence[FailingFlow] = ()
     # The digests of the running code and of the code to which a reload can return, or "".
     release: str = ""
     previous_release: str = ""
@@ -78,7 +78,7 @@ class Observed:
     has_lost_guardian: bool = False
     # None unless the deployment runs as replicas.
     replicas: Sequence[ReplicaReport] | None = None
-    # The sagas that are refused while a service is down, by service.
+    # The flows that are refused while a service is down, by service.
     refused_without: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
@@ -93,17 +93,17 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
             pauses = log.pauses()
             reports = filter(None, (actor.held_refusals for actor in actors))
             holders = list(filter(None, (log.stored(report.holder) for report in reports)))
-            sagas = [
-                saga._replace(message=found.message, began_ms=found.began_ms, service=found.service)
-                if (found := log.lookup(saga.example))
-                else saga
-                for saga in failing_sagas(actors, now_ms)
+            flows = [
+                flow._replace(message=found.message, began_ms=found.began_ms, service=found.service)
+                if (found := log.lookup(flow.example))
+                else flow
+                for flow in failing_flows(actors, now_ms)
             ]
             jumps = list(abort_jumps(log, releases, now_ms))
         losses = place.losses()
         deploying = reload_in_progress(place, record)
         replicas = place.replicas() if record.has_replicas else None
-        previous = fetch_code(place, record.previous_code) if sagas or jumps else None
+        previous = fetch_code(place, record.previous_code) if flows or jumps else None
     except IndefiniteError as error:
         return Observed(actors=actors, mode=mode, now_ms=now_ms, unreadable=error.message)
     return Observed(
@@ -122,7 +122,7 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
         losses=losses,
         closed_losses=pauses.closed_losses,
         holders=holders,
-        failing_sagas=sagas,
+        failing_flows=flows,
         release=record.code,
         previous_release=previous.digest
         if previous
@@ -177,17 +177,17 @@ def _badness(report: BreakerReport) -> tuple[int, int]:
 
 
 def refused_without(definitions: Definitions | None, pins: Iterable[Pin]) -> dict[str, list[str]]:
-    """Return the sagas that are refused while each service is down; see `Needs.required`."""
+    """Return the flows that are refused while each service is down; see `Needs.required`."""
     found: defaultdict[str, list[str]] = defaultdict(list)
-    for name, saga in sorted(_chosen(definitions.sagas if definitions else {}, pins).items()):
-        prepares = (step for step in saga.steps.values() if step.kind not in _AFTER_THE_DECISION)
+    for name, flow in sorted(_chosen(definitions.sagas if definitions else {}, pins).items()):
+        prepares = (step for step in flow.steps.values() if step.kind not in _AFTER_THE_DECISION)
         for service in {step.service for step in prepares}:
             found[service].append(name)
     return dict(found)
 
 
-def _chosen(sagas: dict[str, SagaDefinition], pins: Iterable[Pin]) -> dict[str, SagaDefinition]:
-    """Return the version of each saga that new transactions run."""
+def _chosen(flows: dict[str, FlowShape], pins: Iterable[Pin]) -> dict[str, FlowShape]:
+    """Return the version of each flow that new transactions run."""
     pinned = {f"{pin.saga} {pin.version}" for pin in pins}
-    preferred_last = sorted(sagas, key=lambda key: (key in pinned, int(key.rpartition(" ")[2])))
-    return {key.rpartition(" ")[0]: sagas[key] for key in preferred_last}
+    preferred_last = sorted(flows, key=lambda key: (key in pinned, int(key.rpartition(" ")[2])))
+    return {key.rpartition(" ")[0]: flows[key] for key in preferred_last}

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.advice import Advice, problem, warning
-from raytx.admin.health.failing_sagas import RECENT_MINUTES
+from raytx.admin.health.failing_flows import RECENT_MINUTES
 from raytx.admin.health.failing_steps import Failing, failing_in
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.parts import (
@@ -70,14 +70,14 @@ _SCHEDULE_REMEDIES: dict[str, str] = {
 
 def jumps(observed: Observed) -> Iterator[Advice]:
     for jump in observed.abort_jumps:
-        saga = jump.saga
+        flow = jump.flow
         example = jump.example
-        aborted_saga, code = jump.orders
-        aborted = {"saga": aborted_saga, "code": code, "since": iso(jump.since_ms)}
+        aborted_flow, code = jump.orders
+        aborted = {"saga": aborted_flow, "code": code, "since": iso(jump.since_ms)}
         aborted |= {"until": iso(jump.until_ms)} if jump.until_ms else {}
         deploy = "a deploy that has since been replaced" if jump.until_ms else "a deploy"
         brief = (
-            f"aborts of {saga} jumped from {jump.share_before:.0%} to "
+            f"aborts of {flow} jumped from {jump.share_before:.0%} to "
             f"{jump.aborted / jump.decided:.0%} after {deploy}: {example.code}"
         )
         message = clipped(redact(example.message), MESSAGE_CHARS_SHOWN)
@@ -90,7 +90,7 @@ def jumps(observed: Observed) -> Iterator[Advice]:
             _jump_remedy(observed, jump, aborted),
             jump.deployed_ms,
             brief,
-            disrupts=[aborts_part(saga, example.code)]
+            disrupts=[aborts_part(flow, example.code)]
             + (service if jump.kind is AbortKind.BUG and not jump.until_ms else []),
             depends_on=[*service, *delays(observed)] if jump.kind is AbortKind.OUTAGE else (),
             aborted=aborted,
@@ -154,27 +154,27 @@ def aborting(observed: Observed) -> Iterator[Advice]:
     release = f" under release {observed.release}" if observed.release else ""
     ages_ms = (actor.serving_ms for actor in observed.actors)
     restarted_ms = max((observed.now_ms - age for age in ages_ms if age is not None), default=0)
-    for saga in observed.failing_sagas:
+    for flow in observed.failing_flows:
         cause = f"If this began with a deploy, {_way_back(observed)}"
-        is_outage = abort_kind(saga.codes[0], saga.message) is AbortKind.OUTAGE
-        if saga.is_explained_by_restart(restarted_ms):
+        is_outage = abort_kind(flow.codes[0], flow.message) is AbortKind.OUTAGE
+        if flow.is_explained_by_restart(restarted_ms):
             cause = "It ran out of time during a crash or restart; such orders need a new key"
-        elif service := saga.unavailable_service:
+        elif service := flow.unavailable_service:
             cause = (
                 f"Check the system behind {service}, and its address; such orders need a new key"
             )
-        example = f" ({clipped(redact(saga.message), MESSAGE_CHARS_SHOWN)})" if saga.message else ""
+        example = f" ({clipped(redact(flow.message), MESSAGE_CHARS_SHOWN)})" if flow.message else ""
         yield warning(
-            f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
-            f"aborted for technical reasons{release}: {saga.codes[0]}{example}"
-            + "".join(f", {code}" for code in saga.codes[1:]),
-            f"`raytx show {saga.example}` has the details. {cause}",
-            brief=f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
+            f"{flow.failed:,} of {plural(flow.decided, 'recent transaction')} of {flow.flow} "
+            f"aborted for technical reasons{release}: {flow.codes[0]}{example}"
+            + "".join(f", {code}" for code in flow.codes[1:]),
+            f"`raytx show {flow.example}` has the details. {cause}",
+            brief=f"{flow.failed:,} of {plural(flow.decided, 'recent transaction')} of {flow.flow} "
             "aborted",
             depends_on=[
-                aborts_part(saga.saga, saga.codes[0]),
-                service_part(saga.service),
-                *([*delays(observed), locks_part(saga.service)] if is_outage else ()),
+                aborts_part(flow.flow, flow.codes[0]),
+                service_part(flow.service),
+                *([*delays(observed), locks_part(flow.service)] if is_outage else ()),
             ],
         )
 
@@ -188,11 +188,11 @@ def refusals(observed: Observed) -> Iterator[Advice]:
         for code, refused in actor.refusals.items():
             counts[code] += refused.count
             latest[code] = max(latest.get(code, (0, "")), (refused.at_ms, refused.message))
-    for saga, why in sorted(overloaded.items()):
+    for flow, why in sorted(overloaded.items()):
         yield warning(
-            f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
+            f"new transactions of {flow} are refused ({ErrorCode.OVERLOADED}): {why}",
             _REFUSAL_REMEDIES[ErrorCode.OVERLOADED],
-            brief=f"new transactions of {saga} are refused",
+            brief=f"new transactions of {flow} are refused",
             depends_on=delays(observed),
         )
     for code, (at_ms, message) in sorted(latest.items()):
@@ -301,12 +301,12 @@ def deferred(observed: Observed) -> Iterator[Advice]:
 
 
 def crowded(observed: Observed) -> Iterator[Advice]:
-    for saga in sorted({saga for actor in observed.actors for saga in actor.crowded}):
+    for flow in sorted({flow for actor in observed.actors for flow in actor.crowded}):
         yield warning(
-            f"no more sleeping flows of {saga} can wake, because too many are awake and unfinished",
-            f"`raytx list --flow {saga} --state open --no-sleeping` lists them; fix their "
+            f"no more sleeping flows of {flow} can wake, because too many are awake and unfinished",
+            f"`raytx list --flow {flow} --state open --no-sleeping` lists them; fix their "
             "cause, or raise open_transactions_max. Other flows are unaffected",
-            brief=f"sleeping flows of {saga} cannot wake",
+            brief=f"sleeping flows of {flow} cannot wake",
             depends_on=outages(observed),
         )
 

@@ -42,8 +42,8 @@ def locks_part(service: str) -> str:
     return f"locks at {service}"
 
 
-def aborts_part(saga: str, code: str) -> str:
-    return f"aborts of {saga} with {code}"
+def aborts_part(flow: str, code: str) -> str:
+    return f"aborts of {flow} with {code}"
 
 
 def part_of(actor: ActorStatus) -> str:

@@ -46,14 +46,14 @@ def breakers(observed: Observed) -> Iterator[Advice]:
         since_ms = min(report.since_ms for report in reports)
         since_s = max((observed.now_ms - since_ms) // 1_000, 0)
         effect = "steps that need it wait, including after-commit steps"
-        if sagas := ", ".join(observed.refused_without.get(service, ())):
-            effect = f"new transactions of {sagas} are refused ({ErrorCode.UNAVAILABLE})"
+        if flows := ", ".join(observed.refused_without.get(service, ())):
+            effect = f"new transactions of {flows} are refused ({ErrorCode.UNAVAILABLE})"
         yield problem(
             f"{service} has been down for {since_s} s ({reports[0].last_error}): {effect}",
             f"read {observed.mode.log_of(service)} and fix the service; its circuit breaker then "
             "closes automatically, and open transactions continue",
             since_ms,
-            effect if sagas else f"steps that need {service} wait",
+            effect if flows else f"steps that need {service} wait",
             f"{service} has been down for {since_s} s",
             disrupts=[service_part(service)],
             depends_on=[STORAGE, database_part(service), service_part(service)],

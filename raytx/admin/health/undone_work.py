@@ -32,7 +32,7 @@ def undone_work(statuses: Sequence[ActorStatus]) -> Iterator[tuple[str, str]]:
 
 
 def undone_groups(statuses: Sequence[ActorStatus]) -> list[list[Undone]]:
-    """Group the entries by saga and code, or by schedule and cause."""
+    """Group the entries by flow and code, or by schedule and cause."""
     groups: defaultdict[tuple[str, str, int], list[Undone]] = defaultdict(list)
     for status in statuses:
         for one in status.undone:

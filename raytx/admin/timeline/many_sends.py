@@ -36,8 +36,8 @@ def summed_up(view: Timeline) -> tuple[Timeline, list[str]]:
 
 
 def _kind_of(step: StepView) -> str:
-    saga = step.request.get("saga")
-    return f"starts of {saga}" if saga else f"signals of {step.request['event']}"
+    flow = step.request.get("saga")
+    return f"starts of {flow}" if flow else f"signals of {step.request['event']}"
 
 
 def _describe(states: Counter[str]) -> str:

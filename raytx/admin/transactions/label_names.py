@@ -1,6 +1,6 @@
 """Detects a misspelt label name, which would otherwise look like a search without matches.
 
-A saga does not declare its label names. They are known from its `example`, and from the log, which
+A flow does not declare its label names. They are known from its `example`, and from the log, which
 remembers every name that it has stored.
 """
 
@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from raytx.deploy.connection.app_outline import AppOutline
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.transaction_log.names import did_you_mean, listed
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -20,7 +20,7 @@ def unknown_label(
 ) -> str:
     """Describe the first label name that is almost certainly wrong, or return "".
 
-    A saga without an example may use a name that was never stored, so such a name is wrong only if
+    A flow without an example may use a name that was never stored, so such a name is wrong only if
     it resembles a known one. With `is_hint`, it is described in any case. `app` is called only for
     a name that the log lacks, and returns None if it cannot be imported.
     """
@@ -34,7 +34,7 @@ def unknown_label(
         known = set(stored)
         is_complete = bool(stored)
     else:
-        shown = [_names_of_example(saga) for saga in found.flows if saga.labels is not None]
+        shown = [_names_of_example(flow) for flow in found.flows if flow.labels is not None]
         known = set(stored).union(*shown)
         is_complete = is_hint or all(shown)
     for name in missing:
@@ -44,9 +44,9 @@ def unknown_label(
     return ""
 
 
-def _names_of_example(saga: Saga) -> list[str]:
-    assert saga.labels is not None
+def _names_of_example(flow: Definition) -> list[str]:
+    assert flow.labels is not None
     # A missing or broken example must not prevent an erasure.
     with suppress(Exception):
-        return list(saga.labels(saga.sample(0)))
+        return list(flow.labels(flow.sample(0)))
     return []

@@ -200,7 +200,9 @@ def _examples(folder: DevFolder, app: App) -> Iterator[str]:
     for flow in app.flows:
         # The flow may have no example, or one that cannot be written as JSON.
         with suppress(RaytxError, ValueError):
-            example = shlex.quote(app.saga(flow.name).sample(0).model_dump_json(by_alias=True))
+            example = shlex.quote(
+                app.flow_named(flow.name).sample(0).model_dump_json(by_alias=True)
+            )
             # Some shells' `echo` interprets backslashes.
             echo = "printf %s" if "\\" in example else "echo"
             yield f"try       {echo} {example} | raytx submit - --flow {flow.name}{data}"

@@ -481,7 +481,7 @@ class _Worker:
             for name in app.databases:
                 check_database(app, name)
             refuse_ignored_settings(app)
-        shapes = {name: shape_of(saga) for name, saga in newest(app.flows).items()}
+        shapes = {name: shape_of(flow) for name, flow in newest(app.flows).items()}
         workers = worker_counts(app)
         rules = input_rules_of(app, self._app_path)
         return Outline(VERSION, list(app.by_service), shapes, self._definitions, workers, rules)

@@ -19,12 +19,12 @@ class Obstacle(NamedTuple):
     """A reason for refusing a deploy.
 
     `message` includes the remedy, and names the first of the `transactions`. The obstacle passes
-    when all of those have ended; without any, it stays. `saga` is "" unless it concerns one saga.
+    when all of those have ended; without any, it stays. `flow` is "" unless it concerns one flow.
     """
 
     message: str
     transactions: Sequence[str] = ()
-    saga: str = ""
+    flow: str = ""
 
 
 class UnfitCodeError(DefiniteError):

@@ -28,11 +28,11 @@ def caller_schemas(app: App) -> CallerSchemas:
 def recorded_schemas(shapes: Mapping[str, Shape]) -> CallerSchemas:
     """Stand in for code that cannot be imported any more: callers send the inputs' known fields."""
     return {
-        _input_of(saga): {
+        _input_of(flow): {
             "properties": {},
             "required": [field for model in shape[""][""] for field in shape[model]],
         }
-        for saga, shape in shapes.items()
+        for flow, shape in shapes.items()
         if shape
     }
 
@@ -49,15 +49,15 @@ def required_field_warnings(before: CallerSchemas, after: CallerSchemas) -> Iter
             )
 
 
-def _input_of(saga: str) -> str:
-    return f"the input of {saga}"
+def _input_of(flow: str) -> str:
+    return f"the input of {flow}"
 
 
 def _caller_models(app: App) -> Iterator[tuple[str, type[BaseModel]]]:
-    for name, saga in newest(app.flows).items():
-        yield _input_of(name), saga.input
-        if isinstance(saga, Flow):
-            for event in saga.events:
+    for name, flow in newest(app.flows).items():
+        yield _input_of(name), flow.input
+        if isinstance(flow, Flow):
+            for event in flow.events:
                 yield f"the event {event.name} of {name}", event.body_model
     for service in app.services:
         for name, query in getattr(service, "bound_queries", {}).items():

@@ -55,12 +55,12 @@ def _dependents(place: Place, before: Definitions, name: str) -> Iterator[str]:
         )
     users = {
         key
-        for key, saga in before.sagas.items()
-        if any(operation.rpartition(".")[0] == name for operation in saga.operations)
+        for key, flow in before.sagas.items()
+        if any(operation.rpartition(".")[0] == name for operation in flow.operations)
     }
     with closing(place.read_log_of_any_release()) as log:
         rows = log.rows("SELECT txn, saga, version FROM transactions WHERE ended_sequence = 0")
-        ids = [txn for txn, saga, version in rows if version_key(saga, version) in users]
+        ids = [txn for txn, flow, version in rows if version_key(flow, version) in users]
         deciders = decode_deciders(log.meta.get(DECIDERS))
         for start in range(0, len(ids), CHUNK_SIZE):
             for stored in load_stored(log, ids[start : start + CHUNK_SIZE]):

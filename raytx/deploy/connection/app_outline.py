@@ -1,6 +1,6 @@
 """Stands in for an app that only its own program can import, such as one from a notebook.
 
-The outline names the services and sagas, which is enough to read the ledgers, send events
+The outline names the services and flows, which is enough to read the ledgers, send events
 and operate on transactions. It has no models or handlers.
 """
 
@@ -27,5 +27,5 @@ class AppOutline(App):
     def saga_names(self) -> set[str]:
         return self._saga_names
 
-    def saga(self, name: str, version: int | None = None) -> NoReturn:  # noqa: ARG002 - see `App`
+    def flow_named(self, name: str, version: int | None = None) -> NoReturn:  # noqa: ARG002 - see `App`
         raise not_importable()

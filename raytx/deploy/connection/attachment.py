@@ -92,7 +92,7 @@ class Deployment:
         address: the address of Ray's GCS.
         dashboard: the dashboard's URL, or "". The dashboard may start responding a few seconds
             after the deployment does.
-        input_shapes: the fields of each saga's input. This is None while the client is
+        input_shapes: the fields of each flow's input. This is None while the client is
             disconnected, because the code may have been replaced in the meantime.
         wait_reason: why the client's requests cannot reach the deployment now.
     """

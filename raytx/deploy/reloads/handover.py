@@ -158,7 +158,7 @@ class Handover(OutgoingRun, Generic[CheckT]):
     def _freeze(self, checker: CheckT, pauses: "_MigrationPauses") -> None:
         """Stop the old run at a moment when the new code fits all of its transactions.
 
-        While transactions are in the way, only the new submits of their flows and sagas are
+        While transactions are in the way, only the new submits of their flows are
         delayed.
         """
         until_s = self._clock.monotonic_s() + WAIT_S_MAX
@@ -180,8 +180,8 @@ class Handover(OutgoingRun, Generic[CheckT]):
             if self._clock.monotonic_s() >= until_s:
                 refuse(found)
                 raise unreachable_error("the transaction log keeps restarting: try again")
-            sagas = sorted({obstacle.saga for obstacle in found})
-            held = None if "" in sagas else sagas
+            flows = sorted({obstacle.flow for obstacle in found})
+            held = None if "" in flows else flows
             self._old_shards.freeze(held)
             refuse(checker.wait_out(found, until_s, lambda: self._old_shards.renew(held)))  # noqa: B023 - called at once
 
@@ -264,26 +264,26 @@ class _Shards:
     def __init__(self, send: Callable[[bytes], None], clock: DeployClock) -> None:
         self._send = send
         self._clock = clock
-        self._sagas: list[str] | None = []
+        self._flows: list[str] | None = []
         self._renew_s = 0.0
         self._delays_seals = False
 
-    def freeze(self, sagas: list[str] | None, *, delays_seals: bool = False) -> None:
-        """Hold the submits of these sagas and no others; None stands for all sagas."""
+    def freeze(self, flows: list[str] | None, *, delays_seals: bool = False) -> None:
+        """Hold the submits of these flows and no others; None stands for all flows."""
         self._renew_s = self._clock.monotonic_s() + RENEW_S
-        self._sagas = sagas
+        self._flows = flows
         self._delays_seals = delays_seals
         self._send(
-            msgspec.msgpack.encode(Freeze(0 if sagas == [] else LEASE_MS, sagas, delays_seals))
+            msgspec.msgpack.encode(Freeze(0 if flows == [] else LEASE_MS, flows, delays_seals))
         )
 
-    def renew(self, sagas: list[str] | None) -> None:
-        if sagas != self._sagas or (sagas != [] and self._clock.monotonic_s() >= self._renew_s):
-            self.freeze(sagas, delays_seals=self._delays_seals)
+    def renew(self, flows: list[str] | None) -> None:
+        if flows != self._flows or (flows != [] and self._clock.monotonic_s() >= self._renew_s):
+            self.freeze(flows, delays_seals=self._delays_seals)
 
 
 class _MigrationPauses:
-    """Has the new shards hold the sagas that need a service until it has migrated its state.
+    """Has the new shards hold the flows that need a service until it has migrated its state.
 
     The deadlines of those transactions would otherwise run out during a long migration. Only new
     submits can be held: the deadlines of open transactions keep running.
@@ -293,22 +293,22 @@ class _MigrationPauses:
         self, shards: _Shards, definitions: Definitions, applied: dict[str, list[str]]
     ) -> None:
         self._shards = shards
-        self._sagas = {
-            service_actor(name): _sagas_using(definitions, name)
+        self._flows = {
+            service_actor(name): _flows_using(definitions, name)
             for name, listed in definitions.state_migrations.items()
             if len(listed) > len(applied.get(name, ()))
         }
 
     def renew(self, waiting: Collection[str] | None) -> None:
-        """Hold the sagas that need these actors; None stands for all actors."""
-        needs = (sagas for name, sagas in self._sagas.items() if waiting is None or name in waiting)
+        """Hold the flows that need these actors; None stands for all actors."""
+        needs = (flows for name, flows in self._flows.items() if waiting is None or name in waiting)
         self._shards.renew(sorted(set[str]().union(*needs)))
 
 
-def _sagas_using(definitions: Definitions, service: str) -> set[str]:
+def _flows_using(definitions: Definitions, service: str) -> set[str]:
     return {
         key.rpartition(" ")[0]
-        for key, saga in definitions.sagas.items()
-        if any(step.service == service for step in saga.steps.values())
-        or any(name.rpartition(".")[0] == service for name in saga.operations)
+        for key, flow in definitions.sagas.items()
+        if any(step.service == service for step in flow.steps.values())
+        or any(name.rpartition(".")[0] == service for name in flow.operations)
     }

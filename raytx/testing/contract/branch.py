@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raytx.orchestrator.app_code.user_code import tracebacks_collected
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
 from raytx.testing.contract.clean_run import CleanRun, Ending
 from raytx.testing.contract.flows import FlowCheck, Order
 from raytx.testing.contract.harness import ContractHarness, Setup
@@ -107,7 +107,7 @@ class Branch:
         self._databases = databases
         self.quiet = self._new_run(harnesses)
         self.quiet.opening_paths = origin.first.opening_paths
-        self.visits: dict[Saga, Visit] = {}
+        self.visits: dict[Definition, Visit] = {}
         # Unlike the history, this includes aborted orders, whose undos may have left a trace.
         self._past: list[tuple[str, Order]] = []
 
@@ -115,7 +115,7 @@ class Branch:
         """Run an order without checking it."""
         self._past.append(("commit", order))
         with self._ignoring():
-            return self.quiet.transact(order, self._spare_check(order.saga, self.quiet))
+            return self.quiet.transact(order, self._spare_check(order.flow, self.quiet))
 
     def probe(self, order: Order) -> Probe:
         """Find out how an order would end, unless a branch with the same past has done so."""
@@ -127,16 +127,16 @@ class Branch:
     def explore(self, order: Order) -> Ending:
         """Check all paths of an order, and commit the default one."""
         self._past.append(("explore", order))
-        saga = order.saga
-        if saga not in self.visits:
-            self.visits[saga] = self._new_visit()
-        run = self.visits[saga].run
-        if not isinstance(saga, Flow):
+        flow = order.flow
+        if flow not in self.visits:
+            self.visits[flow] = self._new_visit()
+        run = self.visits[flow].run
+        if not isinstance(flow, Flow):
             return run.transact(order, None)
         origin = self._origin
-        if saga not in origin.checks:
-            origin.checks[saga] = FlowCheck(origin.app, saga, run, origin.setup.seed)
-        return run.explore(order, origin.checks[saga].continued_on(run))
+        if flow not in origin.checks:
+            origin.checks[flow] = FlowCheck(origin.app, flow, run, origin.setup.seed)
+        return run.explore(order, origin.checks[flow].continued_on(run))
 
     def _try_out(self, order: Order) -> Probe:
         """Run an order and roll it back. Copies take any trace that its rollbacks leave."""
@@ -145,7 +145,7 @@ class Branch:
             for name, harness in self._harnesses.items()
         }
         run = self._new_run(harnesses)
-        check = self._spare_check(order.saga, run)
+        check = self._spare_check(order.flow, run)
         assert check is not None
         with self._ignoring() as problems:
             ending = run.try_out(order, check)
@@ -164,13 +164,13 @@ class Branch:
         origin = self._origin
         return CleanRun(origin.app, origin.setup, self._databases, harnesses, next(origin.numbers))
 
-    def _spare_check(self, saga: Saga, run: CleanRun) -> FlowCheck | None:
-        if not isinstance(saga, Flow):
+    def _spare_check(self, flow: Definition, run: CleanRun) -> FlowCheck | None:
+        if not isinstance(flow, Flow):
             return None
         origin = self._origin
-        if saga in origin.checks:
-            return origin.checks[saga].spare_on(run)
-        return FlowCheck(origin.app, saga, run, origin.setup.seed)
+        if flow in origin.checks:
+            return origin.checks[flow].spare_on(run)
+        return FlowCheck(origin.app, flow, run, origin.setup.seed)
 
     @contextmanager
     def _ignoring(self) -> Iterator[list[object]]:

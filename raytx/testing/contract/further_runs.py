@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from raytx.actors.runtime.service_kinds import operations_of
 from raytx.hazards.rules import Hazard
 from raytx.orchestrator.app_code.user_code import describe_failure
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow, flows_run_by
-from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
 from raytx.orchestrator.wire.query_steps import is_query
 from raytx.orchestrator.wire.turns import TURNS
@@ -63,7 +63,7 @@ class FurtherRuns:
         self._app = origin.app
         self._flows = flows
         self._examples = examples
-        self._waiting = [one for one in origin.first.starters if one.order.saga.name in flows]
+        self._waiting = [one for one in origin.first.starters if one.order.flow.name in flows]
         # The names of each parent and child that a branch has dealt with.
         self._pairs: set[tuple[str, str]] = set()
         # The operations that the committed orders of each flow have used.
@@ -76,7 +76,9 @@ class FurtherRuns:
     def services(self) -> set[str]:
         """The services that the started flows may use."""
         return {
-            one for name in self.started for one in services_of(self._app, self._app.saga(name))
+            one
+            for name in self.started
+            for one in services_of(self._app, self._app.flow_named(name))
         }
 
     def run(self) -> None:
@@ -116,7 +118,7 @@ class FurtherRuns:
         note = f"it was not checked completely: {self._problems[report.service]}"
         return replace(report, notes=(*report.notes, note))
 
-    def _in_branch(self, flows: Iterable[Saga], work: Callable[[Branch], None]) -> bool:
+    def _in_branch(self, flows: Iterable[Definition], work: Callable[[Branch], None]) -> bool:
         """Return whether the branch has explored an order. The setup must fail no correct app."""
         try:
             with new_branch(self._origin) as branch:
@@ -136,7 +138,7 @@ class FurtherRuns:
     def _explore(self, branch: Branch, order: Order) -> list[Order]:
         """Return the orders that this one starts."""
         ending = branch.explore(order)
-        run = branch.visits[order.saga].run
+        run = branch.visits[order.flow].run
         self._accepted |= run.accepted
         for name, operations in run.reached.items():
             self._reached[name] |= operations
@@ -151,7 +153,7 @@ class FurtherRuns:
                 same = [one for one in waiting if one.pair == first.pair]
                 parents = {one.order.payload: one for one in reversed(same)}
                 work = partial(self._run_started, first, [*reversed(parents.values())])
-                self._in_branch([self._app.saga(child)], work)
+                self._in_branch([self._app.flow_named(child)], work)
             self._pairs.add(first.pair)
             self.started.add(child)
 
@@ -161,14 +163,14 @@ class FurtherRuns:
         # Each start, with the name of its parent if it is to be explored.
         due = [(start, "") for order in earlier for start in branch.commit(order).starts]
         for parent in parents:
-            due += [(start, parent.order.saga.name) for start in branch.commit(parent.order).starts]
+            due += [(start, parent.order.flow.name) for start in branch.commit(parent.order).starts]
         keys = {order.key for order in (*earlier, *(parent.order for parent in parents))}
         known = set(self._pairs)
         # A flow may start itself for ever.
         counts = Counter[tuple[str, str]]()
         while due:
             start, parent_name = due.pop(min(range(len(due)), key=lambda at: due[at][0].at_ms))
-            pair = parent_name, start.saga.name
+            pair = parent_name, start.flow.name
             if start.key in keys or counts[pair] >= self._examples:
                 continue
             keys.add(start.key)
@@ -176,33 +178,33 @@ class FurtherRuns:
             is_new = bool(parent_name) and pair not in known
             if is_new:
                 self._pairs.add(pair)
-                self.started.add(start.saga.name)
-            if not self._can_run(start.saga):
+                self.started.add(start.flow.name)
+            if not self._can_run(start.flow):
                 continue
             if is_new:
-                due += [(later, start.saga.name) for later in self._explore(branch, start)]
+                due += [(later, start.flow.name) for later in self._explore(branch, start)]
             else:
                 due += [(later, "") for later in branch.commit(start).starts]
 
-    def _can_run(self, saga: Saga) -> bool:
-        if self._app.web_services.keys() & services_of(self._app, saga):
+    def _can_run(self, definition: Definition) -> bool:
+        if self._app.web_services.keys() & services_of(self._app, definition):
             reason = (
                 "it may need its parent's writes to a web service, which the test never commits"
             )
-            self._problems.setdefault(saga.name, reason)
+            self._problems.setdefault(definition.name, reason)
             return False
         try:
-            for flow in family_of(self._app, saga):
+            for flow in family_of(self._app, definition):
                 for event in flow.events if isinstance(flow, Flow) else ():
                     bodies_of(event)
         except DefiniteError as error:
-            self._problems.setdefault(saga.name, error.message)
+            self._problems.setdefault(definition.name, error.message)
             return False
         return True
 
     def _try_other_orders(self) -> None:
         """Search one branch for each order of the flows, and repeat it as long as that helps."""
-        listed = tuple(saga for saga in self._app.flows if saga.example)
+        listed = tuple(flow for flow in self._app.flows if flow.example)
         orders = deque(dict.fromkeys([listed, listed[::-1]]) if len(listed) > 1 else ())
         known = set(orders)
         vain = 0
@@ -213,20 +215,20 @@ class FurtherRuns:
             vain += 1
             tried = orders.popleft()
             # Another flow has taken the orders of these, as a cancel takes those of a payment.
-            blocked = [saga for saga in waiting if saga.name in self._reached]
-            following = (*blocked, *(saga for saga in tried if saga not in blocked))
+            blocked = [flow for flow in waiting if flow.name in self._reached]
+            following = (*blocked, *(flow for flow in tried if flow not in blocked))
             if following not in known:
                 known.add(following)
                 orders.appendleft(following)
 
-    def _search(self, waiting: list[Saga], branch: Branch) -> None:
+    def _search(self, waiting: list[Definition], branch: Branch) -> None:
         """Commit the flows one by one, and explore any flow that can then do something new.
 
         `waiting` keeps the flows that have not committed.
         """
         starts: list[Order] = []
         while flows := list(self._incomplete_flows()):
-            chosen: Saga | None = next(
+            chosen: Definition | None = next(
                 (f for f in flows if self._has_news(branch, f, starts)), None
             )
             if chosen is not None:
@@ -270,18 +272,18 @@ class FurtherRuns:
                 return True
         return False
 
-    def _explore_all(self, branch: Branch, flow: Saga, starts: list[Order]) -> None:
+    def _explore_all(self, branch: Branch, flow: Definition, starts: list[Order]) -> None:
         for order in self._orders_of(flow, starts):
             if branch.probe(order).ending.commits:
                 if order in starts:
                     starts.remove(order)
                 self._run_immediate(branch, self._explore(branch, order), starts)
 
-    def _commit_all(self, branch: Branch, saga: Saga, starts: list[Order]) -> bool:
+    def _commit_all(self, branch: Branch, flow: Definition, starts: list[Order]) -> bool:
         """Return False, and change nothing, if the first few examples of a flow would abort."""
-        orders = self._orders_of(saga, ())
+        orders = self._orders_of(flow, ())
         probes = (branch.probe(order) for order in orders[:_PROBES_PER_FLOW])
-        if isinstance(saga, Flow) and not any(probe.ending.commits for probe in probes):
+        if isinstance(flow, Flow) and not any(probe.ending.commits for probe in probes):
             return False
         for order in orders:
             self._run_immediate(branch, branch.commit(order).starts, starts)
@@ -294,13 +296,13 @@ class FurtherRuns:
                 continue
             if start.at_ms:
                 starts.append(start)
-            elif self._can_run(start.saga):
+            elif self._can_run(start.flow):
                 starts += branch.commit(start).starts
 
-    def _orders_of(self, saga: Saga, starts: Sequence[Order]) -> list[Order]:
-        numbers = range(self._examples if saga.example else 0)
-        examples = [Order(saga, saga.encode_input(saga.sample(number))) for number in numbers]
-        return examples or [start for start in starts if start.saga is saga]
+    def _orders_of(self, flow: Definition, starts: Sequence[Order]) -> list[Order]:
+        numbers = range(self._examples if flow.example else 0)
+        examples = [Order(flow, flow.encode_input(flow.sample(number))) for number in numbers]
+        return examples or [start for start in starts if start.flow is flow]
 
 
 def _repeat_failure(failure: _Failure, branch: Branch) -> None:

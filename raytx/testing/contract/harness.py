@@ -15,7 +15,7 @@ from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.under_test.local import LocalService
 from raytx.orchestrator.application.participant import HandlerCall, LocalParticipant, Participant
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.memory.journal import Journal

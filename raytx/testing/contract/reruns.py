@@ -60,7 +60,7 @@ class Rerun:
 
 
 def flow_of(app: App, path: Path) -> Flow:
-    flow = app.saga(path.begun.saga, path.begun.version)
+    flow = app.flow_named(path.begun.saga, path.begun.version)
     assert isinstance(flow, Flow)
     return flow
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
 from raytx.orchestrator.application.app import App, rules_of
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.errors import OutsideCall
 from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.testing.contract.clean_run import CleanRun

@@ -17,7 +17,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.handlers.invocation import RETURN_REFUSED
 from raytx.actors.runtime.handlers.operation import BoundService
 from raytx.orchestrator.application.participant import Participant
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.messages import Kind, Reply, Status

@@ -33,17 +33,17 @@ class SlowPatterns:
     """Watches the steps of all examples, one transaction at a time."""
 
     def __init__(self) -> None:
-        self._saga = ""
+        self._flow = ""
         self._example: Hashable = None
         # The examples that use each (service, key) in any way, and those that take or add.
         self._users: defaultdict[tuple[str, str], set[Hashable]] = defaultdict(set)
         self._changers: defaultdict[tuple[str, str], set[Hashable]] = defaultdict(set)
         self._suspects: defaultdict[_Suspect, set[str]] = defaultdict(set)
 
-    def begin(self, saga: str, number: int) -> None:
-        """Attribute the following steps to an example of a saga."""
-        self._saga = saga
-        self._example = (saga, number)
+    def begin(self, flow: str, number: int) -> None:
+        """Attribute the following steps to an example of a flow."""
+        self._flow = flow
+        self._example = (flow, number)
 
     def prepared(self, step: PreparedStep, earlier: Sequence[PreparedStep]) -> None:
         """Note a step that has run while the `earlier` steps had their locks."""
@@ -55,14 +55,14 @@ class SlowPatterns:
             first = f"transact_{other.operation}"
             if step.lock is None:
                 note = (
-                    f"{self._saga} calls {step.service}.{step.operation} while it holds the locks "
+                    f"{self._flow} calls {step.service}.{step.operation} while it holds the locks "
                     f"of {first}, so transactions that share key KEY run one at a time: if it is a "
                     f"count, use state.take and state.add; otherwise call {step.service} first"
                 )
                 self._suspect(_Suspect(other.service, note), other.lock.writes)
             elif other.service == step.service:
                 note = (
-                    f"{self._saga} reads a key in {first} and writes it later in "
+                    f"{self._flow} reads a key in {first} and writes it later in "
                     f"transact_{step.operation}, so transactions that share key KEY run one at a "
                     "time: if the key is popular, read and write it in one handler"
                 )
@@ -81,7 +81,7 @@ class SlowPatterns:
                 and _is_int(step.before.get(key))
             )
             note = (
-                f"{self._saga} rewrites the int under key KEY in transact_{step.operation} and "
+                f"{self._flow} rewrites the int under key KEY in transact_{step.operation} and "
                 "then waits, so other transactions that need the key are refused with E_HELD: if "
                 "it is a count, use state.take and state.add"
             )

@@ -41,7 +41,7 @@ class SwallowProbe(FlowRun):
         self._probed = step
         self._unnamed = _UnnamedError()
         super().__init__(
-            flow, begun, data=None, records=records, sagas=app.by_saga, limit=thread_limit()
+            flow, begun, data=None, records=records, flows=app.by_flow, limit=thread_limit()
         )
 
     def problem(self, answers: Mapping[str, StepAnswer], now_ms: int) -> str:

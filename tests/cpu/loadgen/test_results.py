@@ -52,12 +52,12 @@ def usage():
 
 def tally(latencies=(1_000, 2_000, 50_000)):
     made = Tally(wall_s=2.0, window_s=1.5, ended_in_window=len(latencies))
-    made.by_saga["place_order"].add(Answer.COMMITTED, "", len(latencies))
+    made.by_flow["place_order"].add(Answer.COMMITTED, "", len(latencies))
     made.record(array("q", latencies), 0, warm=True)
     made.seconds[0].outcomes[Answer.COMMITTED] = len(latencies)
     made.seconds[0].in_flight = 4
-    made.by_saga["place_order"].add(Answer.ABORTED, "OUT_OF_STOCK", 1)
-    made.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 1)
+    made.by_flow["place_order"].add(Answer.ABORTED, "OUT_OF_STOCK", 1)
+    made.by_flow["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 1)
     made.seconds[2].outcomes.update([Answer.ABORTED, Answer.REJECTED])
     made.seconds[0].offered = 6
     return made
@@ -518,7 +518,7 @@ def test_the_axis_of_a_capacity_search_has_plain_numbers():
 
 def test_codes_and_settings_are_not_interpreted_as_markup_in_a_terminal():
     found = summary()
-    next(iter(found.tally.by_saga.values())).aborted_by_code["[/red]"] = 1
+    next(iter(found.tally.by_flow.values())).aborted_by_code["[/red]"] = 1
     other = result().model_copy(update={"settings": {"trace": "[/old].csv"}, "orders_per_s": 2e6})
     console = Console(width=200, record=True, file=io.StringIO())
     console.print(found.render(), RunComparison(result(), other).render())

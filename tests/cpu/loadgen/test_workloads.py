@@ -14,7 +14,7 @@ import pytest
 from raytx.actors.bank import app as bank
 from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
 from raytx.loadgen.load_plan import LoadPlan, app_for, prepare
-from raytx.loadgen.workloads.custom_saga import NEXT_SAMPLE, AppOpeningFeed, Samples, take_samples
+from raytx.loadgen.workloads.custom_flow import NEXT_SAMPLE, AppOpeningFeed, Samples, take_samples
 from raytx.loadgen.workloads.retail import SKUS, LineRange, OrderProfile, make_baskets
 from raytx.loadgen.workloads.transfers import DISTINCT, Transfers
 from raytx.loadgen.workloads.workload import Answer, SeedDataFeed
@@ -38,7 +38,7 @@ def money(source):
     feed = source.opening()
     assert isinstance(feed, SeedDataFeed)
     while (work := feed.take()) is not None:
-        bank.saga(work.saga).validate_input(work.input)
+        bank.flow_named(work.flow).validate_input(work.input)
         for name, lines in work.input.items():
             for line in lines:
                 opened[name, line["account"]] += line["amount_minor"]
@@ -54,15 +54,15 @@ def test_transfers_are_valid_have_unique_keys_and_are_funded_in_any_commit_order
     for number in range(orders):
         work = source.work(number)
         keys.add(work.key)
-        spent["north" if work.saga == "transfer" else "south", work.input["payer"]] += work.input[
+        spent["north" if work.flow == "transfer" else "south", work.input["payer"]] += work.input[
             "amount_minor"
         ]
     assert len(keys) == orders
     assert all(opened[account] >= amount for account, amount in spent.items())
-    bank.saga(work.saga).validate_input(work.input)
+    bank.flow_named(work.flow).validate_input(work.input)
     assert source.contents(orders) == {"amount_minor": spent.total()}
     assert source.work(3) == source.work(3)
-    assert {work.saga for work in works(source, min(orders, 4))} <= source.orders_are
+    assert {work.flow for work in works(source, min(orders, 4))} <= source.orders_are
 
 
 def test_a_stock_share_funds_the_accounts_with_that_fraction_of_their_payments():
@@ -81,7 +81,7 @@ def test_a_custom_saga_uses_its_example_after_the_apps_opening_transactions():
     placed = works(found, 6)
     assert placed[5] is None
     assert [work.input["transfer_id"] for work in placed[:5]] == [f"transfer-{n}" for n in range(5)]
-    assert {work.saga for work in placed[:5]} == {"transfer"} == found.orders_are
+    assert {work.flow for work in placed[:5]} == {"transfer"} == found.orders_are
     assert found.feed().work(2).key == f"{found.run}-2"
     feed = found.opening()
     assert isinstance(feed, AppOpeningFeed)
@@ -156,8 +156,8 @@ def test_a_saga_without_an_example_is_refused(tmp_path, monkeypatch):
 
 def test_an_example_that_raises_later_is_identified_by_its_number():
     saga = replace(
-        bank.saga("transfer"),
-        example=lambda number: [bank.saga("transfer").sample(number)][number // 7],
+        bank.flow_named("transfer"),
+        example=lambda number: [bank.flow_named("transfer").sample(number)][number // 7],
     )
     feed = Samples(bank, saga, orders=9, run="run", first=5).feed()
     assert [feed.take().number for _ in range(2)] == [0, 1]
@@ -304,7 +304,9 @@ def test_processes_place_no_sample_twice_regardless_of_the_logs_contents(tmp_pat
             for work in works(prepare(whole.share(index)).workload, 3)
             if work is not None
         ]
-        shop.submit(f"key-{index}", "transfer", bank.saga("transfer").sample(index).model_dump())
+        shop.submit(
+            f"key-{index}", "transfer", bank.flow_named("transfer").sample(index).model_dump()
+        )
     shop.close()
     first = whole.first_sample
     assert sorted(ids) == sorted(f"transfer-{first + n}" for n in range(9))
@@ -323,7 +325,7 @@ def test_samples_are_used_once_even_if_their_run_left_nothing_in_the_log(tmp_pat
 
 def test_without_a_counter_file_the_next_sample_is_derived_from_the_log(tmp_path):
     shop = Shop(tmp_path, bank)
-    shop.submit("key", "transfer", bank.saga("transfer").sample(1).model_dump())
+    shop.submit("key", "transfer", bank.flow_named("transfer").sample(1).model_dump())
     shop.close()
     assert take_samples(tmp_path, 1) >= 2
 

@@ -246,7 +246,7 @@ def test_a_load_finds_its_saga_in_the_deployed_code(
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "source").mkdir()
     (tmp_path / "source" / "far_shop.py").write_text(
-        "from raytx.actors.shop import app\nbuy = app.saga('place_order')\n"
+        "from raytx.actors.shop import app\nbuy = app.flow_named('place_order')\n"
     )
     code = code_copy.copy_code(place.path, app, str(tmp_path / "source"))
     place.store_code(code.digest, code_copy.pack_code(place.path, code))

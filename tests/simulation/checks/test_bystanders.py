@@ -85,4 +85,4 @@ def test_only_listed_reasons_may_end_work_without_a_caller(code, message, step, 
         reason_code=reason_in(message),
     )
     records = [SimpleNamespace(sequence=n, record=one) for n, one in enumerate((begun, decided))]
-    assert any(lost_work(SimpleNamespace(sagas={}), records)) is is_lost
+    assert any(lost_work(SimpleNamespace(flows={}), records)) is is_lost

@@ -52,7 +52,7 @@ class ProbedCluster(AimedCluster):
         options = self.options
         policies = [
             policy
-            for step in workload.saga.steps
+            for step in workload.flow.steps
             for policy in (step.prepare_retry, step.finish_retry)
         ]
         if any(policy.attempt_timeout_ms <= SILENCE_MS_MAX for policy in policies):

@@ -59,7 +59,7 @@ def test_each_checker_independently_detects_reads_without_locks(silenced: str, m
     monkeypatch.setattr(invariants, silenced, lambda *_: ())
     monkeypatch.setattr(StepChecks, "handle_all", lambda _, handle, *batch: handle(*batch))
     few_keys = partial(list_append.make_transaction, keys=2)
-    saga = replace(list_append.app.saga(list_append.SAGA), example=few_keys)
+    saga = replace(list_append.app.flow_named(list_append.SAGA), example=few_keys)
     simulator = Simulator(Workload(App(list_append.app.services, [saga]), saga.name))
     where = "raytx.actors.runtime.locking.keys_used:KeysUsed.needs"
     with Edit(where, "in reads if key not in writes}", "in ()}").applied():

@@ -23,7 +23,7 @@ def test_no_schedule_leaves_money_held(app: App, saga: str) -> None:
 
 
 def test_a_payment_whose_answer_is_late_is_undone(app: App) -> None:
-    order = app.saga("place_order").example(0)
+    order = app.flow_named("place_order").example(0)
     given(app).submitted("place_order", order, cancelled_ms=1_500).provider("cards", "late").expect(
         "ABORTED", "E_CANCELLED", authorize="ROLLED_BACK", reserve="ROLLED_BACK"
     )

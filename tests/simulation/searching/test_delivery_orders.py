@@ -93,7 +93,7 @@ def booted(kind: type[SimulatedCluster], refusing: str = "") -> SimulatedCluster
 
 
 def submit(cluster: SimulatedCluster, name: str) -> None:
-    payload = APP.saga(name).encode_input({})
+    payload = APP.flow_named(name).encode_input({})
     cluster.run_as(cluster.client, cluster.client.submit, name, name, payload, 0)
 
 

@@ -39,7 +39,7 @@ def running(*, shards: int = 1) -> SimulatedCluster:
 
 
 def submit(cluster: SimulatedCluster, key: str) -> None:
-    payload = app.saga("book_trip").encode_input(TRIP)
+    payload = app.flow_named("book_trip").encode_input(TRIP)
     cluster.run_as(cluster.client, lambda: cluster.client.submit("book_trip", key, payload, 0))
 
 

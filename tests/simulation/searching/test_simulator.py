@@ -52,7 +52,7 @@ def test_random_schedules_keep_every_guarantee(app: App, saga: str) -> None:
 
 
 def test_a_saga_with_one_step_gets_valid_schedules() -> None:
-    whole = trips.saga("book_trip")
+    whole = trips.flow_named("book_trip")
     short = Saga(name="short", input=whole.input, example=whole.example, steps=whole.steps[:1])
     app = App(trips.services, [short])
     assert explore(Simulator(Workload(app, "short")), range(10)).schedules > 5
@@ -81,7 +81,7 @@ def test_random_schedules_keep_every_guarantee_on_the_real_stores(
 def test_the_sweep_passes_every_single_fault_and_some_pairs(app: App, saga: str) -> None:
     workload = Workload(app, saga)
     # `raytx test` makes each service refuse in turn.
-    refusing = [workload.saga.prepares[-1].service]
+    refusing = [workload.flow.prepares[-1].service]
     report = sweep(workload, Simulator(workload).books, pairs_max=16, refusing=refusing)
     assert report.violation is None, (
         f"{report.violation.trial}\n{tell(report.violation.trace)}\n{report.violation.violation}"

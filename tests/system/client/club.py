@@ -45,8 +45,10 @@ async def pay(tx: Tx, member: Member) -> Member:
 
 async def renew(tx: Tx, member: Member) -> None:
     await tx.wait(paid, timeout=DAY)
-    tx.start(app.saga("pay"), member, key=f"receipt-{member.number}")
-    tx.start(app.saga("renew"), Member(number=member.number + 1), key=f"month-{member.number + 1}")
+    tx.start(app.flow_named("pay"), member, key=f"receipt-{member.number}")
+    tx.start(
+        app.flow_named("renew"), Member(number=member.number + 1), key=f"month-{member.number + 1}"
+    )
 
 
 flows = [

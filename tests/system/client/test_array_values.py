@@ -14,7 +14,8 @@ from pydantic import BaseModel
 
 from raytx.client.array_values import as_python
 from raytx.client.client import _Used
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.definition import Step
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError
 
 

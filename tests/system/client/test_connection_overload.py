@@ -9,7 +9,8 @@ from pydantic import BaseModel
 from raytx.client.connection import Connection
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import OverloadedError
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
 

@@ -95,7 +95,7 @@ def test_a_copy_starts_nothing_and_finds_the_next_deployment(host, tmp_path):
 def test_apps_and_outcomes_travel_but_handles_do_not(host):
     assert copy_of(club.app) is club.app
     assert copy_of(club.flows[1]) is club.flows[1]
-    handle = host.submit(club.app.saga("join"), {"number": 7})
+    handle = host.submit(club.app.flow_named("join"), {"number": 7})
     assert copy_of(handle.outcome(WAIT_S)).value.number == 7
     with pytest.raises(TypeError, match="send its outcome"):
         copy_of(handle)

@@ -50,9 +50,9 @@ class Deployment:
             ended_in_window=0 if stalled else told,
             wall_s=window_s * 2 if stalled else window_s,
         )
-        tally.by_saga["place_order"].add(Answer.COMMITTED, "", told)
+        tally.by_flow["place_order"].add(Answer.COMMITTED, "", told)
         if beyond and self.refuses:
-            tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 5)
+            tally.by_flow["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 5)
         late = beyond and not self.refuses and self.keeps_up
         tally.record(array("q", [1_000_000 if late else 10_000] * 100), 0, warm=True)
         return PlacedOrders(tally)

@@ -135,7 +135,7 @@ def test_an_interrupted_run_is_still_checked(run, monkeypatch, error):
     def fails(client, prepared, **_rest):
         for _ in range(3):
             work = prepared.workload.feed().take()
-            client.submit(work.saga, work.input, key=work.key)
+            client.submit(work.flow, work.input, key=work.key)
         raise error
 
     monkeypatch.setattr(load, "place", fails)
@@ -165,7 +165,7 @@ def test_drivers_write_their_histories_when_a_run_is_interrupted(tmp_path, monke
 
 def test_violations_of_an_interrupted_run_are_shown(run, monkeypatch):
     def fails(client, _prepared, **_rest):
-        client.history.ok(client.history.invoke("no-such-key", saga="place_order"), "0" * 32)
+        client.history.ok(client.history.invoke("no-such-key", flow="place_order"), "0" * 32)
         raise KeyboardInterrupt
 
     monkeypatch.setattr(load, "place", fails)

@@ -13,7 +13,7 @@ import pytest
 from polling import WAIT_S, async_until
 from raytx.actors.shop import app as shop
 from raytx.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.rpc.http_connections import Signer

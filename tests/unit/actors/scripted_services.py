@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 from raytx import TooLittle
 from raytx.actors.service import Refused, SerializableService, Service, State
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
 

@@ -9,7 +9,7 @@ from raytx.actors.shop.inventory import ReceiveRequest, ReserveRequest, RestockR
 from raytx.actors.shop.notification import SendRequest
 from raytx.actors.shop.payment import AuthorizeRequest, DepositRequest, RefundRequest
 from raytx.actors.shop.shipping import CreateRequest
-from raytx.orchestrator.definitions.saga import Context, decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import Context, decode_plain, encode_plain
 from raytx.orchestrator.errors import DefiniteError
 
 TOKEN = "tok_visa_4242"

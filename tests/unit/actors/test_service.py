@@ -12,7 +12,7 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import Participant
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_store

@@ -13,7 +13,8 @@ from pydantic import BaseModel, Field, RootModel
 
 from raytx.actors.service import Refused, Service, State
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Context, Saga, Step
+from raytx.orchestrator.definitions.definition import Context, Step
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 
 

@@ -22,7 +22,7 @@ from raytx import (
     Subflow,
     Tx,
 )
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX
+from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX
 from raytx.orchestrator.limits import NESTING_MAX
 from raytx.testing import given
 
@@ -151,7 +151,7 @@ def test_an_app_without_subflows_may_use_any_key():
         tx.start("jam", meal, key=f"{key}0")
 
     starter = Flow(name="starter", input=Meal, run=run, services=[tickets])
-    plain = App([tickets], [starter, app.saga("jam")])
+    plain = App([tickets], [starter, app.flow_named("jam")])
     ended = given(plain).submitted("starter", {}, key=key).expect("COMMITTED")
     assert ended.outcome(f"{key}0") == "COMMITTED"
 
@@ -276,7 +276,7 @@ DO, UNDO = app.by_service["open_ticket"].raytx_flows
     [
         (open_ticket, UNDO, "`do` must be a Flow"),
         (DO, cancel_ticket, "`undo` must be a Flow"),
-        (app.saga("dine"), UNDO, "`do` has events"),
+        (app.flow_named("dine"), UNDO, "`do` has events"),
         (DO, DO, "annotate the function of 'open_ticket' with `-> Meal`"),
     ],
 )
@@ -287,7 +287,7 @@ def test_flows_that_do_not_fit_are_refused(do, undo, problem):
 
 def test_an_app_must_have_both_flows_and_use_the_subflow_in_a_flow():
     with pytest.raises(DefiniteError, match="runs the flow 'cancel_ticket': add that"):
-        App(app.services, [app.saga("dine"), DO])
+        App(app.services, [app.flow_named("dine"), DO])
     step = Step(name="s", service="open_ticket", operation="open_ticket", request=lambda _: {})
     with pytest.raises(DefiniteError, match="is a Subflow, which only flows can use"):
         App(app.services, [DO, UNDO, Saga(name="old", input=Meal, steps=[step])])

@@ -19,7 +19,8 @@ from raytx.orchestrator.application.participant import (
     ServiceAudit,
     StepState,
 )
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.definition import Step
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
 from raytx.orchestrator.wire.ids import make_id

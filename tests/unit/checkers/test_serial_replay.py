@@ -27,7 +27,7 @@ from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.core.flows.moves import Commit
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS
 from raytx.orchestrator.wire.records import (
@@ -310,7 +310,7 @@ def test_a_part_may_end_although_the_log_has_an_event_that_its_shard_has_not_see
     log.append(Signalled("t", "news", item="", body=encode_plain({}), sender="", at_ms=0))
     begun = log.records[0].record
     result = encode_plain({"n": total})
-    run = FlowRun(flow, begun, Number(), FlowRecords(), app.by_saga, limit=thread_limit())
+    run = FlowRun(flow, begun, Number(), FlowRecords(), app.by_flow, limit=thread_limit())
     move = run.start(0)
     while not (move.record and move.record.part):
         results = {
@@ -346,7 +346,7 @@ def test_a_call_may_be_abandoned_although_the_log_has_an_event_that_its_shard_ha
     signal = Signalled("t", "news", item="", body=encode_plain({}), sender="", at_ms=0)
 
     def run_with(records, is_last):
-        run = FlowRun(flow, begun, Number(), records, app.by_saga, limit=thread_limit())
+        run = FlowRun(flow, begun, Number(), records, app.by_flow, limit=thread_limit())
         move = run.start(0)
         while not is_last(move):
             result = encode_plain({"n": total})

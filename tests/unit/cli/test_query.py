@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.client.handle import QueryHandle
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from unit.serve.till import APP
 

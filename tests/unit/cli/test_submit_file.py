@@ -12,7 +12,8 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, StrictInt
 from raytx.actors.service import Service, State
 from raytx.cli.submit import Submission, read_submissions
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.definition import Step
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError
 
 
@@ -105,7 +106,7 @@ def test_a_line_is_a_bare_input_or_an_input_with_options() -> None:
         f"{json.dumps(stay)}\n\n{json.dumps({'input': stay, 'key': 'k', 'deadline_ms': 5})}"
     ) == [
         Submission(1, "stay", stay),
-        Submission(line=3, saga="stay", input=stay, key="k", deadline_ms=5),
+        Submission(line=3, flow="stay", input=stay, key="k", deadline_ms=5),
     ]
     assert read([visit, {"flow": "stay", "input": stay, "key": None}], "visit") == [
         Submission(1, "visit", visit),

@@ -13,7 +13,7 @@ import pytest
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.client.connection import Connection
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.wire.messages import (

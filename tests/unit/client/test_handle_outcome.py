@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, SecretStr
 
 from raytx import AnswerHandle, DefiniteError, MissingResultsError
 from raytx.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.messages import StepResult
 
 

@@ -21,7 +21,7 @@ from raytx import (
     StepFailed,
     Tx,
 )
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import (
     Begun,

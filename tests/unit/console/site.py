@@ -15,7 +15,7 @@ from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow

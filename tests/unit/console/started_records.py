@@ -2,7 +2,7 @@
 
 from pydantic import SecretStr
 
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,

@@ -17,7 +17,7 @@ from raytx.console.charts import (
     plot,
     plots,
 )
-from raytx.console.pages import saga_metrics
+from raytx.console.pages import flow_metrics
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
 from raytx.orchestrator.wire.statuses import ActorStatus
@@ -166,7 +166,7 @@ def test_the_cost_of_the_saga_table_grows_linearly():
         whole = MetricsWindow.between([], sample(2_000))
 
         def draw():
-            rows = saga_metrics(recent, whole, ["idle"])
+            rows = flow_metrics(recent, whole, ["idle"])
             cells, code = rows.pop("idle")
             assert list(cells.values()) == ["0", "0", "0", UNKNOWN, UNKNOWN]
             assert code == ""

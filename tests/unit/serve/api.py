@@ -27,7 +27,9 @@ OPEN_INPUT = order("open-1")
 OPEN_ORDER = msgspec.structs.replace(
     begun(4, "place_order"),
     key="open-1",
-    fingerprint=fingerprint_of("place_order", shop.saga("place_order").encode_input(OPEN_INPUT)),
+    fingerprint=fingerprint_of(
+        "place_order", shop.flow_named("place_order").encode_input(OPEN_INPUT)
+    ),
 )
 COMMITTED = Outcome(ID, "order-1", OutcomeKind.COMMITTED)
 
@@ -47,7 +49,7 @@ class FakeClient:
 
     def submit(self, saga: str, data: Any, **more: Any) -> Handle:
         # Reject invalid input, as the real client does.
-        shop.saga(saga).encode_input(data)
+        shop.flow_named(saga).encode_input(data)
         return self._handle("submit", saga=saga, data=data, **more)
 
     def lookup(self, **identity: str) -> Handle:

@@ -10,7 +10,7 @@ from starlette.routing import Mount
 
 from integration.shop import order
 from raytx.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

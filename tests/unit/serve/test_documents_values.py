@@ -12,7 +12,7 @@ from integration.shop import order
 from raytx.client.handle import Outcome, OutcomeKind
 from raytx.client.json_forms import json_value
 from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.wire.messages import StepResult
 from raytx.serve import app as app_module

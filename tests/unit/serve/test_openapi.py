@@ -9,7 +9,8 @@ import pytest
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.load.admission import newest
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.definition import Step
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.serve.openapi import openapi_document
 from unit.serve.api import caller
 from unit.serve.openapi_fixtures import Letters, Strange, Transaction, Varied

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import App, DefiniteError, Saga, Service, Settings, State, Step
 from raytx.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.wire.messages import StepResult
 
@@ -77,13 +77,13 @@ class Client:
         self._inputs: dict[str, bytes] = {}
 
     def submit(self, name: str, data: Any, *, key: str | None, **_: Any) -> Handle:
-        payload = APP.saga(name).encode_input(data)
+        payload = APP.flow_named(name).encode_input(data)
         key = key or "made"
         handle = Handle(key, 1, lambda one: one)
         if self._inputs.setdefault(key, payload) != payload:
             handle.settle(None, DefiniteError("E_KEY_CONFLICT", "another input"))
         else:
-            paid = Till().prepare_pay({}, APP.saga(name).decode_input(payload))
+            paid = Till().prepare_pay({}, APP.flow_named(name).decode_input(payload))
             results = (StepResult("step", encode_plain(paid)),)
             handle.settle(Outcome("0" * 32, key, OutcomeKind.COMMITTED, encoded=results), None)
         return handle

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.definitions.definition import Step
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, LoggedStep, Parked, Record, Resolved
@@ -58,13 +58,13 @@ class SimulatedOperator:
 
     def resume_all(self) -> None:
         """End all pauses, once no more faults happen."""
-        for saga, service in sorted(self._paused):
+        for flow, service in sorted(self._paused):
             # Resume several times, because a pause whose answer was lost may still be retried.
             for later_ms in (0, LATER_MS, 2 * LATER_MS):
-                self._resume_after(later_ms, saga, service)
+                self._resume_after(later_ms, flow, service)
 
-    def _resume_after(self, delay_ms: int, saga: str, service: str) -> None:
-        self._cluster.after(delay_ms, None, partial(self._change, ActKind.RESUME, saga, service))
+    def _resume_after(self, delay_ms: int, flow: str, service: str) -> None:
+        self._cluster.after(delay_ms, None, partial(self._change, ActKind.RESUME, flow, service))
 
     def _check(self, record: Resolved) -> None:
         cluster = self._cluster
@@ -87,14 +87,14 @@ class SimulatedOperator:
         stored = [
             stored
             for stored in log.transactions.values()
-            if (stored.begun.saga, stored.begun.version) in cluster.sagas
+            if (stored.begun.saga, stored.begun.version) in cluster.flows
         ]
         if not stored:
             return
         target = cluster.rng.pick("acted on", stored)
         chosen = target.begun
         stages = target.flow.stages if target.flow else []
-        steps: list[Step | LoggedStep] = [*cluster.sagas[chosen.saga, chosen.version].steps]
+        steps: list[Step | LoggedStep] = [*cluster.flows[chosen.saga, chosen.version].steps]
         steps += [step for stage in stages for step in stage.steps]
         step = cluster.rng.pick(
             "acted on", steps or [LoggedStep("none", cluster.app.services[0].name, operation="")]
@@ -112,10 +112,10 @@ class SimulatedOperator:
         if client is not None:
             self._cluster.run_as(client, partial(client.act, kind, transaction, step, WHO, WHY))
 
-    def _change(self, kind: ActKind, saga: str, service: str) -> None:
+    def _change(self, kind: ActKind, flow: str, service: str) -> None:
         client = self._cluster.client
         if client is None:
-            self._cluster.after(100, None, partial(self._change, kind, saga, service))
+            self._cluster.after(100, None, partial(self._change, kind, flow, service))
         else:
             act = Act(
                 transaction="",
@@ -123,7 +123,7 @@ class SimulatedOperator:
                 who=WHO,
                 reason=WHY,
                 at_ms=self._cluster.wall_ms,
-                saga=saga,
+                saga=flow,
                 service=service,
             )
             self._cluster.run_as(client, partial(client.pause, act))

@@ -73,7 +73,7 @@ def _is_made_up(parked: Parked) -> bool:
 def _late_event(cluster: SimulatedCluster, stored: StoredTransaction) -> Signal | None:
     stages = stored.flow.stages if stored.flow else []
     wait = stages[-1].wait
-    flow = cluster.sagas.get((stored.begun.saga, stored.begun.version))
+    flow = cluster.flows.get((stored.begun.saga, stored.begun.version))
     is_overdue = any(parked.code == ErrorCode.WAIT_TIMEOUT for parked in stored.parked)
     if not (is_overdue and wait and wait.event and isinstance(flow, Flow)):
         return None

@@ -8,8 +8,8 @@ from functools import partial
 
 from raytx.orchestrator.core.flows.sleepers import TIMER_MS_MAX
 from raytx.orchestrator.core.policy.pivots import stored_protection
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Record, Staged, Woken
@@ -49,7 +49,7 @@ class EventSender:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
-        self._flows: dict[str, tuple[Begun, Saga]] = {}
+        self._flows: dict[str, tuple[Begun, Definition]] = {}
         self._seen: set[tuple[str, int]] = set()
         # The waits whose event is sent only after they have ended, by transaction and stage.
         self._late: dict[tuple[str, int], FlowWait] = {}
@@ -77,7 +77,7 @@ class EventSender:
 
     def _begun(self, begun: Begun) -> None:
         cluster = self._cluster
-        flow = cluster.sagas[begun.saga, begun.version]
+        flow = cluster.flows[begun.saga, begun.version]
         self._flows[begun.transaction] = begun, flow
         if begun.start_ms and (delay := begun.delay().wait):
             self._sleeps(begun.transaction, 0, delay)

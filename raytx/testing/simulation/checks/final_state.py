@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from pydantic import BaseModel
 
+from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.records import Begun, Decision
@@ -100,17 +100,17 @@ class FinalState:
     def committed(self, flow: Flow[InputT, Any]) -> list[InputT]: ...
 
     @overload
-    def committed(self, flow: Saga | str) -> list[Any]: ...
+    def committed(self, flow: Definition | str) -> list[Any]: ...
 
-    def committed(self, flow: Saga | str) -> list[Any]:
+    def committed(self, flow: Definition | str) -> list[Any]:
         """Return the inputs of a flow's committed transactions, including those of the opening."""
         cluster = self._cluster
-        name = cluster.app.saga(flow if isinstance(flow, str) else flow.name).name
+        name = cluster.app.flow_named(flow if isinstance(flow, str) else flow.name).name
         commits = {txn for txn, one in cluster.decisions.items() if one.decision is Decision.COMMIT}
         records = (stored.record for stored in cluster.stores.whole_log())
         begun = {one.transaction: one for one in records if isinstance(one, Begun)}
         return [
-            unboxed(cluster.app.saga(name, one.version).decode_input(one.input))
+            unboxed(cluster.app.flow_named(name, one.version).decode_input(one.input))
             for txn, one in begun.items()
             if one.saga == name and txn in commits
         ]

@@ -10,7 +10,7 @@ from raytx.admin.audit.rules import Found, judge, judge_unknown, plan_of, rows_o
 from raytx.orchestrator.application.app import rules_of
 from raytx.orchestrator.application.participant import LedgerReader
 from raytx.orchestrator.core.flows.progress import answers_of
-from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
+from raytx.orchestrator.definitions.definition import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
@@ -192,7 +192,7 @@ def _results(
     readers: Mapping[str, LedgerReader],
 ) -> Iterator[Finding]:
     results = {result.step: decode_plain(result.result) for result in answer.outcome.results}
-    steps: Sequence[Step | LoggedStep] = cluster.sagas[
+    steps: Sequence[Step | LoggedStep] = cluster.flows[
         entry.begun.saga, entry.begun.version
     ].prepares
     if entry.flow and entry.decided and entry.decided.flow:
@@ -225,21 +225,21 @@ def _results(
 def _requests(
     cluster: SimulatedCluster, begun: Begun, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    saga = cluster.sagas[begun.saga, begun.version]
+    flow = cluster.flows[begun.saga, begun.version]
     rows = {
         step.name: row_of(readers[step.service], begun.transaction, step.name)
-        for step in saga.steps
+        for step in flow.steps
     }
-    data = saga.decode_input(begun.input)
+    data = flow.decode_input(begun.input)
     for name, row in rows.items():
         if row is None:
             continue
         results = {
             other: to_plain(found.result)
-            for other in sorted(saga.ancestors[name])
+            for other in sorted(flow.ancestors[name])
             if (found := rows[other]) is not None
         }
-        asked = decode_plain(saga.by_name[name].build(Context(begun.transaction, data, results)))
+        asked = decode_plain(flow.by_name[name].build(Context(begun.transaction, data, results)))
         if row.request != asked:
             ran = f"{begun.transaction} {name} ran with {row.request!r}"
             yield Guarantee.INTACT, f"{ran}, but its request builder makes {asked!r}"

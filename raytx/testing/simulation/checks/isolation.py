@@ -15,7 +15,7 @@ from raytx.checkers.list_append import Observed, Operations, Read
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.values.exported import JsonValues
@@ -155,7 +155,7 @@ def anomalies(
     world: World, records: Sequence[StoredRecord], states: States, kept: Container[str]
 ) -> Iterator[str]:
     """Check the transactions of the list-append workload, if the app includes that workload."""
-    names = {saga.name for saga in world.app.flows if issubclass(saga.input, Operations)}
+    names = {flow.name for flow in world.app.flows if issubclass(flow.input, Operations)}
     begun = [stored.record for stored in records if isinstance(stored.record, Begun)]
     committed = {
         txn for txn, decided in world.decisions.items() if decided.decision is Decision.COMMIT

@@ -45,7 +45,7 @@ def rival_crowds(
 
     `left` has the rows after the first examples have run at once; by default, the present ones.
     """
-    key = "rival_crowds", workload.saga.name, before
+    key = "rival_crowds", workload.flow.name, before
     if key not in real.surveys:
         left = left or real.contents()
         for database in real.databases.values():
@@ -53,7 +53,7 @@ def rival_crowds(
         initial = real.contents()
         wanted = _survey(workload, real, before, initial) if _may_differ(initial, left) else {}
         waves = list(dict.fromkeys(_waves(wanted)))[:_CROWDS_MAX]
-        real.surveys[key] = [_crowd(workload.saga.name, before, one) for one in waves]
+        real.surveys[key] = [_crowd(workload.flow.name, before, one) for one in waves]
     return list(real.surveys[key])
 
 
@@ -75,7 +75,7 @@ def _survey(
         rivals = [len(numbers) for (place, _), numbers in wanted.items() if not place.column]
         if number >= EXAMPLES and min(rivals, default=0) >= _RIVALS:
             break
-        orders = [*(one.order(number) for one in before), Order(workload.saga.name, number)]
+        orders = [*(one.order(number) for one in before), Order(workload.flow.name, number)]
         if _commits(workload, real, orders):
             for touch in dict.fromkeys(_touches(initial, real.contents())):
                 wanted[touch].append(number)
@@ -87,7 +87,7 @@ def _commits(workload: Workload, real: RealDatabases, orders: list[Order]) -> bo
     with tracebacks_collected():
         try:
             for order in orders:
-                workload.payload(order.example, workload.app.saga(order.flow))
+                workload.payload(order.example, workload.app.flow_named(order.flow))
         except DefiniteError:
             return False
         result = run_trial(workload, real.initial, Trial(case=Case(crowd=in_a_row(orders))))

@@ -14,7 +14,7 @@ from raytx.client.connection import Connection, Request
 from raytx.client.handle import Handle
 from raytx.client.query_sender import SnapshotQuery
 from raytx.client.sent_keys import SentKeys
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
 from raytx.orchestrator.wire.messages import (
@@ -70,10 +70,10 @@ class SimulatedClient(SimulatedProcess):
         self.loop.run(self.loop.create_task, self._call_shards("drain", lease_ms))
 
     def submit(
-        self, saga: str, key: str, payload: bytes, deadline_ms: int, start_ms: int = 0
+        self, flow: str, key: str, payload: bytes, deadline_ms: int, start_ms: int = 0
     ) -> None:
         self._begin(
-            lambda number: SubmitRequest(number, key, saga, payload, deadline_ms, start_ms=start_ms)
+            lambda number: SubmitRequest(number, key, flow, payload, deadline_ms, start_ms=start_ms)
         )
 
     def signal(self, signal: Signal) -> None:

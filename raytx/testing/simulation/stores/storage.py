@@ -64,7 +64,7 @@ class InitialState:
     """The durable state of a deployment without open transactions.
 
     Attributes:
-        app: its services and sagas.
+        app: its services and flows.
         stores: a function that returns one cluster's stores, initialized with this state.
         decisions: the decisions of the transactions that led to this state.
         ended_ms: the simulated time that those transactions took.

@@ -46,7 +46,7 @@ def flows_needed_first(workload: Workload, initial: InitialState) -> Before:
     """Find the flows whose examples must come first, as a purchase must before its refund."""
     # On real databases, both the check for races and the sweep ask, and the runs are slow.
     known: dict[object, Before] = getattr(initial.database_model, "surveys", {})
-    key = "flows_needed_first", workload.saga.name
+    key = "flows_needed_first", workload.flow.name
     if key not in known:
         # An order in the wrong place may raise, which says nothing about the app.
         with tracebacks_collected():
@@ -61,8 +61,8 @@ def _search_flows_first(workload: Workload, initial: InitialState) -> Before:
         return result.outcome == "COMMITTED"
 
     flows = flows_with_examples(workload)
-    earlier = tuple(flows[: flows.index(workload.saga.name)])
-    others = [(name,) for name in flows if name != workload.saga.name]
+    earlier = tuple(flows[: flows.index(workload.flow.name)])
+    others = [(name,) for name in flows if name != workload.flow.name]
     if not others or commits_after(()):
         return ()
     candidates = [
@@ -77,7 +77,7 @@ def _search_flows_first(workload: Workload, initial: InitialState) -> Before:
 
 def first_crowds(workload: Workload, before: Before, rivals: FindRivals) -> Iterator[Case]:
     """Yield the runs that find most mistakes, and therefore always happen, each after the last."""
-    every = examples(workload.saga.name, EXAMPLES)
+    every = examples(workload.flow.name, EXAMPLES)
     yield Case(crowd=prelude(before, EXAMPLES) + in_a_row(every))
     yield Case(crowd=prelude(before, EXAMPLES) + at_once(every))
     yield from (Case(crowd=crowd) for crowd in rivals(before))
@@ -86,7 +86,7 @@ def first_crowds(workload: Workload, before: Before, rivals: FindRivals) -> Iter
 
 def further_crowds(workload: Workload, before: Before) -> Iterator[Case]:
     """Yield a run with each example twice at once, and two runs with each other flow."""
-    flow = workload.saga.name
+    flow = workload.flow.name
     yield Case(crowd=prelude(before, EXAMPLES) + at_once(_twice(examples(flow, EXAMPLES))))
     taken = {flow, *(one.flow for one in before)}
     others = [name for name in flows_with_examples(workload) if name not in taken]
@@ -98,7 +98,7 @@ def further_crowds(workload: Workload, before: Before) -> Iterator[Case]:
 
 def varied_crowds(workload: Workload, paths: Sequence[Case]) -> Iterator[Case]:
     """Repeat each refusal, cancel and event among orders that go well, and for other examples."""
-    every = examples(workload.saga.name, EXAMPLES)
+    every = examples(workload.flow.name, EXAMPLES)
     for parity in (0, 1):
         orders = [one._replace(is_varied=one.example % 2 == parity) for one in every]
         for path in paths:
@@ -116,7 +116,7 @@ def prelude(before: Before, count: int) -> Crowd:
 
 
 def flows_with_examples(workload: Workload) -> list[str]:
-    return [name for name, saga in newest(workload.app.flows).items() if saga.example is not None]
+    return [name for name, flow in newest(workload.app.flows).items() if flow.example is not None]
 
 
 def shortest(flow: str, failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialResult:

@@ -100,7 +100,7 @@ class _Runner:
 
     def _add(self, kind: str, result: TrialResult) -> bool:
         """Return whether every guarantee has held."""
-        flow = self._workload.saga.name
+        flow = self._workload.flow.name
         results = self.found.results
         checkpoint(f"{flow}: crash sweep, {len(results) + 1} runs without faults")
         if result.violation:

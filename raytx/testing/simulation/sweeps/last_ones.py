@@ -60,7 +60,7 @@ class LastOnes:
 
     def wrong_races(self, in_order: TrialResult | None) -> Iterator[LastRace]:
         """`in_order` is the run of all examples in a row, if there has been one."""
-        flow = self._workload.saga.name
+        flow = self._workload.flow.name
         is_recent = self._leaves_timers_asleep()
         every = [order._replace(is_recent=is_recent) for order in examples(flow, EXAMPLES)]
         payloads = [self._workload.payload(order.example) for order in every]
@@ -81,7 +81,7 @@ class LastOnes:
 
     def _leaves_timers_asleep(self) -> bool:
         """If each order expired before the next one came, the stock would never run out."""
-        order = Order(self._workload.saga.name, 0, is_recent=True)
+        order = Order(self._workload.flow.name, 0, is_recent=True)
         orders = [*(one.order(0) for one in self._before), order]
         alone = self._run(Case(crowd=in_a_row(orders)))
         self._has_timers = bool(alone.exercised.begun - {one.flow for one in orders})

@@ -78,7 +78,7 @@ def run_trials(workload: Workload, books: InitialState, trials: Iterable[NamedTr
         checkpoint()
         if result.violation:
             batch.failed = trial
-            result = shortest(workload.saga.name, result, partial(run_trial, workload, books))
+            result = shortest(workload.flow.name, result, partial(run_trial, workload, books))
         batch.results.append((kind, result if result.violation else replace(result, trace=[])))
         if result.violation:
             break
@@ -262,7 +262,7 @@ class SampledSweep:
         cases = [path.base.trial.case for path in paths]
         self.caused = {case.focus for case in cases if case.focus}
         cut_short = (path.base.trial.case for path in paths if path.has_untried_successors)
-        self.with_untried_paths = {case.focus or workload.saga.name for case in cut_short}
+        self.with_untried_paths = {case.focus or workload.flow.name for case in cut_short}
         crowds = list[Case]()
         varied = list[Case]()
         if checks_amounts_of_crowds(workload.app):

@@ -15,7 +15,7 @@ from raytx.actors.runtime.stored_state.store import Store, value_crc
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.timeline.history import timeline
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

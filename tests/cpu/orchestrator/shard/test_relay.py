@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from raytx import App, Tx
 from raytx.admin.audit.sends import LinkedTransactions, broken_links
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import Begun, Decision, FlowRecords, Signalled, Staged, Woken
@@ -266,7 +266,7 @@ def test_parents_of_a_paused_saga_hold_up_only_their_own_saga() -> None:
     ("call", "problem"),
     [
         (lambda tx: tx.start("nothing", ADA, key="k"), "'nothing' is not in the app's flows"),
-        (lambda tx: tx.start(fan_out, ADA, key="k"), "`saga` must be a Flow, a Saga or the name"),
+        (lambda tx: tx.start(fan_out, ADA, key="k"), "`flow` must be a Flow, a Saga or the name"),
         (lambda tx: tx.start(booking, {"amount": 1}, key="k"), "booking: name: Field required"),
         (lambda tx: tx.start(booking, ADA, key=""), "key: must be 1 to 256 bytes"),
         (lambda tx: tx.start("parent", ADA, key="own"), "this transaction's own key"),

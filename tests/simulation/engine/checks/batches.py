@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from raytx.orchestrator.definitions.batch import Batch
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.batches import BATCH_FLOW, BATCH_SERVICE
 from raytx.orchestrator.wire.messages import Parent

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.wire.query_steps import is_query
 from raytx.orchestrator.wire.turns import TURNS

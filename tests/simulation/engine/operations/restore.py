@@ -19,7 +19,7 @@ from raytx.actors.runtime.handlers.operation import Call
 from raytx.admin.data.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
 from raytx.admin.data.reconcile import DoubtfulWork, reconciliation, unfinished_work
 from raytx.admin.deployed import open_log
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
 from raytx.orchestrator.transaction_log.reader import StoredRecord

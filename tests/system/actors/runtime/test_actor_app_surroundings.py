@@ -16,7 +16,7 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.orchestrator.app_code import user_code
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.application.app_decimals import AppDecimals
-from raytx.orchestrator.definitions.saga import Context as BuilderContext
+from raytx.orchestrator.definitions.definition import Context as BuilderContext
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import (
     Command,
@@ -219,7 +219,7 @@ def test_a_module_may_ask_for_the_loop_in_any_thread(write_app):
 
 def test_builders_and_validators_start_with_the_modules_context_variables(rounding):
     path, rounded = rounding
-    saga = Context().run(load_app, path).saga("pay")
+    saga = Context().run(load_app, path).flow_named("pay")
 
     def submit_and_build():
         payload = saga.encode_input({"amount": "2.665"})

@@ -13,7 +13,7 @@ from polling import async_until
 from raytx.actors.runtime import actor as actor_module
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.queries import query_server, views
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.wire.messages import Committing, Inquiry, Position

@@ -13,7 +13,7 @@ from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.check.deploy_check import check_app, unfinished_in
 from raytx.deploy.code_copy import CodeCopier
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore

@@ -195,7 +195,7 @@ def test_returns_are_counted_separately_from_orders():
         workload(3, [Return("C1", after=1, order=0, lines=(Line("22423", 1, 1_275),))]),
     )
     assert tally.orders.outcomes == {Answer.COMMITTED: 3}
-    assert tally.by_saga[RETURN_ITEMS].outcomes == {Answer.COMMITTED: 3}
+    assert tally.by_flow[RETURN_ITEMS].outcomes == {Answer.COMMITTED: 3}
     assert tally.latencies.get_total_count() == 3
 
 

@@ -59,7 +59,7 @@ def tally(answer=Answer.COMMITTED, second=0, warm=True):
     made = Tally(
         wall_s=second + 1.0, window_s=1.0, ended_in_window=len(LATENCIES), repeats=1, censored=2
     )
-    made.by_saga["place_order"].add(answer, "CODE", len(LATENCIES))
+    made.by_flow["place_order"].add(answer, "CODE", len(LATENCIES))
     made.record(array("q", LATENCIES), second, warm=warm)
     made.seconds[second].outcomes[answer] = len(LATENCIES)
     made.seconds[second].in_flight = 3
@@ -125,10 +125,10 @@ def test_tallies_add_up_across_processes():
 def test_progress_reports_get_a_copy_of_the_counts():
     made = tally()
     shown = made.for_progress()
-    made.by_saga["place_order"].add(Answer.ABORTED, "NEW", 1)
-    made.by_saga["return_items"].add(Answer.COMMITTED, "")
+    made.by_flow["place_order"].add(Answer.ABORTED, "NEW", 1)
+    made.by_flow["return_items"].add(Answer.COMMITTED, "")
     assert shown.orders.outcomes == {Answer.COMMITTED: 6}
-    assert shown.by_saga.keys() == {"place_order"}
+    assert shown.by_flow.keys() == {"place_order"}
     made.seconds[0].outcomes[Answer.ABORTED] += 1
     assert shown.seconds[0].outcomes == {Answer.COMMITTED: 6}
     seen = []
@@ -139,13 +139,13 @@ def test_progress_reports_get_a_copy_of_the_counts():
         patience_s=60,
         progress=lambda tally, in_flight: seen.append(tally),
     ).run()
-    assert len({id(counts) for one in seen for counts in one.by_saga.values()}) == len(seen)
+    assert len({id(counts) for one in seen for counts in one.by_flow.values()}) == len(seen)
 
 
 def test_other_transactions_do_not_count_as_orders():
     made = Tally(frozenset({"transfer", "transfer_back"}))
     for saga in ("transfer", "transfer_back", "open_accounts"):
-        made.by_saga[saga].add(Answer.COMMITTED, "", 2)
+        made.by_flow[saga].add(Answer.COMMITTED, "", 2)
     assert made.orders.outcomes == {Answer.COMMITTED: 4}
 
 

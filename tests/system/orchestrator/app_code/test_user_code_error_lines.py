@@ -22,7 +22,8 @@ from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.cli.main import cli
 from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.definitions.saga import Context, Saga, Step, decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import Context, Step, decode_plain, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
 from raytx.orchestrator.shard.actor import Shard, ShardSpec

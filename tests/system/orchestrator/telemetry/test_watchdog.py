@@ -23,7 +23,8 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.service import Call, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.saga import Context, Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import Context, Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -12,7 +12,7 @@ from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThre
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -11,7 +11,7 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.memory.journal import Journal

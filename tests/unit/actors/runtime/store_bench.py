@@ -4,7 +4,7 @@ import pytest
 
 from raytx.actors.runtime.steps.ledger import prepared
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.wire.ids import make_id

@@ -89,7 +89,7 @@ class Shop:
         number = len(self._numbers)
         self._numbers[number] = key
         request = SubmitRequest(
-            number, key, saga, self.app.saga(saga).encode_input(data), duration_ms=0
+            number, key, saga, self.app.flow_named(saga).encode_input(data), duration_ms=0
         )
         self.run(self.core.submit([(ReplyTo("client", number), request)], self.now_ms), lost=until)
         return self.outcomes.get(key)

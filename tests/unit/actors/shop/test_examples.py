@@ -7,7 +7,8 @@ from pydantic import BaseModel, StrictInt
 
 from raytx.actors.shop import app, place_order
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.definition import Step
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError
 
 

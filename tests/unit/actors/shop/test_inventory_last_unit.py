@@ -11,7 +11,7 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.wire.ids import make_id

@@ -5,14 +5,14 @@ import io
 import pytest
 from rich.console import Console
 
-from raytx.admin.audit.auditor import AuditReport, SagaCounts
+from raytx.admin.audit.auditor import AuditReport, FlowCounts
 from raytx.cli.audit import audit_text
 
 
 def printed(sagas: dict[str, tuple[int, int, int]], first: str) -> list[str]:
     """The output for an app whose first saga is `first`, given each saga's three counts."""
-    counts = {name: SagaCounts(*numbers) for name, numbers in sagas.items()}
-    of_first = counts.get(first, SagaCounts())
+    counts = {name: FlowCounts(*numbers) for name, numbers in sagas.items()}
+    of_first = counts.get(first, FlowCounts())
     report = AuditReport(
         by_saga=counts,
         committed=of_first.committed,

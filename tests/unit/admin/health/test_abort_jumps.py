@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from raytx.admin.health.abort_jumps import SHOWN_MS, abort_jumps
 from raytx.admin.health.diagnosis import advise, is_healthy
-from raytx.admin.health.failing_sagas import FailingSaga
+from raytx.admin.health.failing_flows import FailingFlow
 from raytx.admin.health.observation import Observed
 from raytx.deploy.reloads.releases import following
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -151,10 +151,10 @@ def test_a_second_bad_release_is_not_rolled_back_to_the_first(advice):
     ],
 )
 def test_a_release_that_was_rolled_back_is_never_advised(names, may_return):
-    failing = FailingSaga("pay", failed=9, decided=9, codes=["E_FLOW_FAILED"], example="a")
+    failing = FailingFlow("pay", failed=9, decided=9, codes=["E_FLOW_FAILED"], example="a")
     releases = history(names)
     observed = Observed(
-        actors=[], failing_sagas=[failing], releases=releases, previous_release=releases[-2].code
+        actors=[], failing_flows=[failing], releases=releases, previous_release=releases[-2].code
     )
     (found,) = advise(observed)
     assert ("--previous" in found.do) == may_return

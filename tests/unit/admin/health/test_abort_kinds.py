@@ -12,8 +12,8 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLo
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
 from raytx.admin.health.abort_kinds import abort_kind
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
-from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
 from raytx.orchestrator.wire.messages import Command, Kind
 

@@ -9,7 +9,7 @@ from rich.console import Console
 from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.advice import incidents, warning
 from raytx.admin.health.diagnosis import advise, apply_rules
-from raytx.admin.health.failing_sagas import FailingSaga
+from raytx.admin.health.failing_flows import FailingFlow
 from raytx.cli.status import advice_text
 from raytx.orchestrator.retry import PROVIDER_IS_DOWN
 from raytx.orchestrator.storage.place import DeployedRelease
@@ -39,8 +39,8 @@ REFUSALS = {"E_UNAVAILABLE": refusal(count=7, at_ms=NOW_MS, message=ERROR)}
 OUTAGE = replace(
     WELL,
     actors=[shard({"failing": [FAILURE], "refusals": REFUSALS}, payment="open"), WALLET],
-    failing_sagas=[
-        FailingSaga(
+    failing_flows=[
+        FailingFlow(
             "pay",
             failed=9,
             decided=40,
@@ -91,8 +91,8 @@ def test_the_json_keeps_every_entry_with_its_four_fields() -> None:
         ({"backlog": Backlog(overdue=1)}, "still undecided"),
         (
             {
-                "failing_sagas": [
-                    FailingSaga(
+                "failing_flows": [
+                    FailingFlow(
                         "pay",
                         failed=9,
                         decided=9,
@@ -142,11 +142,11 @@ def test_problems_that_explain_each_other_are_still_shown() -> None:
 
 def test_timeouts_behind_one_failing_call_are_its_consequence_before_any_breaker_opens() -> None:
     failure = FAILURE | {"message": ERROR + PROVIDER_IS_DOWN}
-    timeouts = FailingSaga(
+    timeouts = FailingFlow(
         "pay", failed=9, decided=40, codes=["E_TIMEOUT"], example="a", service="wallet"
     )
     actors = [actor("shard-0", failing=[failure]), WALLET]
-    (incident,) = incidents(apply_rules(replace(WELL, actors=actors, failing_sagas=[timeouts])))
+    (incident,) = incidents(apply_rules(replace(WELL, actors=actors, failing_flows=[timeouts])))
     assert incident.headline == "payment is unavailable"
     assert incident.counts[:2] == [
         "1 step failing at payment",
@@ -192,8 +192,8 @@ def test_an_outage_just_after_a_deploy_still_offers_the_rollback() -> None:
 
 def test_the_queue_that_an_outage_leaves_behind_is_one_problem_too() -> None:
     wallet = actor("service-wallet", role="wallet", lock_waits=[LOCK_WAIT])
-    timeouts = FailingSaga(
+    timeouts = FailingFlow(
         "pay", failed=9, decided=40, codes=["E_TIMEOUT"], example="a", service="wallet"
     )
-    observed = replace(WELL, actors=[wallet], failing_sagas=[timeouts])
+    observed = replace(WELL, actors=[wallet], failing_flows=[timeouts])
     assert headlines(observed) == ["1 step waiting for locks at wallet"]

@@ -12,7 +12,7 @@ from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.advice import Severity
 from raytx.admin.health.deployment_rules import RESTARTS_MAX
 from raytx.admin.health.diagnosis import RULES, advise, is_healthy
-from raytx.admin.health.failing_sagas import FailingSaga
+from raytx.admin.health.failing_flows import FailingFlow
 from raytx.admin.health.observation import Observed, describe_pause, unauthenticated_address
 from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import ErrorCode
@@ -29,7 +29,7 @@ HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome
 HELD |= {"through_ms": 0, "code": "E_SCHEDULE_HELD"}
 UNDONE = {"name": "pay", "code": "E_TIMEOUT", "count": 2, "at_ms": 1, "example": "0" * 32}
 PAUSE = {"calls_per_s": 0, "paused_ms": 8_200, "waiting": 3, "waited_ms": 10}
-TYPO = FailingSaga(
+TYPO = FailingFlow(
     "pay", failed=54, decided=100, codes=["E_FLOW_FAILED"], example="01ab", message="amout"
 )
 REFUSED = TransactionSummary(
@@ -147,13 +147,13 @@ def test_without_problems_there_is_no_advice() -> None:
         ({"deploying": ""}, "warn", "in progress: `raytx reload` is checking", "wait"),
         ({"deploying": "b2", "release": "a1"}, "warn", "b2 is starting beside release a1", "wait"),
         (
-            {"failing_sagas": [TYPO], "release": "b2", "previous_release": "a1"},
+            {"failing_flows": [TYPO], "release": "b2", "previous_release": "a1"},
             "warn",
             "of pay aborted for technical reasons under release b2: E_FLOW_FAILED (amout)",
             "`raytx reload --previous` returns to release a1",
         ),
         ({"abort_jumps": [JUMP]}, "warn", "pay jumped from 2% to 90%", "raytx redrive --flow pay"),
-        ({"failing_sagas": [TYPO]}, "warn", "54 of 100 recent", "put the previous code back"),
+        ({"failing_flows": [TYPO]}, "warn", "54 of 100 recent", "put the previous code back"),
         (
             {
                 "actors": [

@@ -55,7 +55,7 @@ def test_only_a_field_that_callers_may_lack_is_named(before, after, field) -> No
 
 
 def test_without_the_deployed_code_the_recorded_fields_are_compared() -> None:
-    before = recorded_schemas({"order": shape_of(app_of({"a": (int, ...)}).saga("order"))})
+    before = recorded_schemas({"order": shape_of(app_of({"a": (int, ...)}).flow_named("order"))})
     after = caller_schemas(app_of({"a": (int, ...), "b": (int, ...)}))
     (text,) = required_field_warnings(before, after)
     assert "the input of order has the new required field 'b'," in text

@@ -170,7 +170,7 @@ def test_the_first_orders_of_any_run_wake_with_and_without_an_event(tmp_path, na
         with HistoryWriter(tmp_path / run, "driver-1") as history:
             port = ChaosClient(client, history, RecoveryTimer(2, lambda *_: None))
             for work in works:
-                port.submit(work.saga, work.input, key=work.key)
+                port.submit(work.flow, work.input, key=work.key)
         waiting = [work.key for work in works if {"review_ms", "wait_ms"} & work.input.keys()]
         assert waiting[0] == read_history([tmp_path / run]).signals[0].key
         assert waiting[1] not in {*client.cancelled, *(key for _, key, _ in port._events)}
@@ -179,11 +179,11 @@ def test_the_first_orders_of_any_run_wake_with_and_without_an_event(tmp_path, na
 def test_a_mixed_load_has_every_kind_of_transaction_and_a_probe_for_every_service():
     mixed = ChaosWorkload(replace(LOAD, orders=2_000, workload="mixed", flows=True))
     works = [mixed.work(number) for number in range(2_000)]
-    kinds = {(work.saga, bool({"review_ms", "wait_ms"} & work.input.keys())) for work in works}
+    kinds = {(work.flow, bool({"review_ms", "wait_ms"} & work.input.keys())) for work in works}
     flows = {(saga, waits) for saga in ("place_order", "append_flow") for waits in (False, True)}
     assert kinds == flows | {("append", False)}
     probes = Probes(mixed, 0, 2)
-    assert [probes.take("payment").saga for _ in range(3)] == ["place_order"] * 3
+    assert [probes.take("payment").flow for _ in range(3)] == ["place_order"] * 3
     for side in ("left", "right") * 3:
         assert side in {one["service"] for one in probes.take(side).input["operations"]}
 

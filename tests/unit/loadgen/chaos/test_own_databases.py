@@ -6,7 +6,7 @@ from raytx.orchestrator.wire.records import Begun, Decided, Decision
 
 
 def records():
-    flow = app.saga(FLOW)
+    flow = app.flow_named(FLOW)
     for value, decision in enumerate((Decision.COMMIT, Decision.ABORT)):
         given = {"operations": [{"round": 0, "service": "left", "key": "a", "value": value}]}
         yield Begun(

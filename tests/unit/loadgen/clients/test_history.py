@@ -30,7 +30,7 @@ def path(tmp_path):
 
 def test_operations_are_closed_by_their_reported_outcomes(path):
     with HistoryWriter(path, "driver") as writer:
-        writer.ok(writer.invoke("a", saga="place_order", asked={"amount_minor": 5}), "t1")
+        writer.ok(writer.invoke("a", flow="place_order", asked={"amount_minor": 5}), "t1")
         writer.fail(writer.invoke("b"), "OUT_OF_STOCK", "t2")
         writer.fail(writer.invoke("c", call=ClientCall.CANCEL), "E_OVERLOADED")
         writer.unknown(writer.invoke("d", call=ClientCall.LOOKUP), "E_PENDING")

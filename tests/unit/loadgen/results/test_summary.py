@@ -41,7 +41,7 @@ def summary(**changes):
         (Answer.ABORTED, "OUT_OF_STOCK", 2),
         (Answer.ABORTED, "E_TIMEOUT", 1),
     ):
-        tally.by_saga["place_order"].add(answer, code, times)
+        tally.by_flow["place_order"].add(answer, code, times)
     for latency_us in (1_000, 2_000, 3_000, 100_000):
         tally.latencies.record_value(latency_us)
     usage = Usage(restarts=1)
@@ -95,8 +95,8 @@ def test_the_json_has_the_documented_names_and_units():
 def test_cpu_time_is_divided_by_the_orders_processed():
     """Refusals are cheap: if they counted as orders, an overloaded deployment would look cheap."""
     made = summary()
-    made.tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
-    made.tally.by_saga["place_order"].add(Answer.UNKNOWN, "E_PENDING", 5)
+    made.tally.by_flow["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
+    made.tally.by_flow["place_order"].add(Answer.UNKNOWN, "E_PENDING", 5)
     assert made.to_json()["cpu_us_per_order"] == {
         "client": 100.0,
         "log": 50.0,
@@ -107,7 +107,7 @@ def test_cpu_time_is_divided_by_the_orders_processed():
 
 def test_without_processed_orders_there_is_no_cost_per_order():
     made = summary(tally=Tally())
-    made.tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
+    made.tally.by_flow["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 30)
     assert made.to_json()["cpu_us_per_order"] == {}
     out = io.StringIO()
     Console(file=out, width=160).print(made.render())
@@ -120,7 +120,7 @@ def test_returns_and_rows_are_reported_separately():
         skipped_returns=2,
         rows={"read": 9, "skipped": {"credit_note": 1}, "bad": []},
     )
-    made.tally.by_saga[RETURN_ITEMS].add(Answer.COMMITTED, "", 3)
+    made.tally.by_flow[RETURN_ITEMS].add(Answer.COMMITTED, "", 3)
     plain = made.to_json()
     assert plain["committed"] == 7
     assert plain["returns"]["placed"] == 3
@@ -135,13 +135,13 @@ def test_aborts_do_not_fail_a_run_but_other_errors_do():
     assert not summary(audit=Audit(ok=False)).ok
     assert not summary(check=wrong()).ok
     rejected = summary()
-    rejected.tally.by_saga["place_order"].add(Answer.REJECTED, "E_INVALID_INPUT")
+    rejected.tally.by_flow["place_order"].add(Answer.REJECTED, "E_INVALID_INPUT")
     assert not rejected.ok
 
 
 def test_a_run_that_ended_within_its_warm_up_has_measured_nothing_and_says_so():
     tally = Tally(wall_s=1.0)
-    tally.by_saga["place_order"].add(Answer.COMMITTED, "", 100)
+    tally.by_flow["place_order"].add(Answer.COMMITTED, "", 100)
     early = summary(tally=tally, settings={"warm_up_s": 60.0})
     assert not early.ok
     assert [note[:82] for note in early.to_json()["notes"]] == [
@@ -252,9 +252,9 @@ def test_the_tables_show_outcomes_and_the_audit(changes, text):
 
 def test_a_refusal_fails_the_run_unless_it_is_due_to_overload():
     tally = Tally(wall_s=1.0)
-    tally.by_saga["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 5)
+    tally.by_flow["place_order"].add(Answer.REJECTED, "E_OVERLOADED", 5)
     assert summary(tally=tally).ok
-    tally.by_saga["place_order"].add(Answer.REJECTED, "E_INVALID_INPUT")
+    tally.by_flow["place_order"].add(Answer.REJECTED, "E_INVALID_INPUT")
     assert not summary(tally=tally).ok
 
 

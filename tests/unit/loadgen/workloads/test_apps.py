@@ -16,7 +16,7 @@ from raytx.orchestrator.errors import DefiniteError
 def test_the_options_choose_the_kind_of_shop(workload, serializable, flow):
     app = load_app(example_app(workload, serializable=serializable, flow=flow))
     assert app.by_service["inventory"].raytx_kind.locks is serializable
-    assert isinstance(app.saga("place_order"), Flow) is (flow or workload == "mixed")
+    assert isinstance(app.flow_named("place_order"), Flow) is (flow or workload == "mixed")
     assert ("left" in app.by_service) is (workload == "mixed")
 
 

@@ -51,14 +51,14 @@ def test_every_input_fits_the_sagas():
     load = workload(5, returns=[Return("C1", after=1, order=0, lines=(TRAY,))])
     for number in range(load.orders + load.returns):
         work = load.work(number)
-        app.saga(work.saga).encode_input(work.input)
+        app.flow_named(work.flow).encode_input(work.input)
     for books in load.seed_inputs():
-        app.saga(OPEN_BOOKS).encode_input(books)
+        app.flow_named(OPEN_BOOKS).encode_input(books)
 
 
 def test_the_amount_is_the_sum_of_the_lines():
     work = workload().work(1)
-    assert work.saga == PLACE_ORDER
+    assert work.flow == PLACE_ORDER
     assert work.key == "run-536366-0"
     assert work.input["order_id"] == "run-536366-0"
     assert work.input["amount_minor"] == 8 * 1_275 + 2 * 995
@@ -116,7 +116,7 @@ def test_large_sums_are_split_into_lines_that_fit():
     assert [line["quantity"] for line in stock["stock"]] == [1_000_000_000, 500_000_000]
     assert sum(line["amount_minor"] for line in accounts["accounts"]) == load.demand.amount_minor
     for books in (stock, accounts):
-        app.saga(OPEN_BOOKS).encode_input(books)
+        app.flow_named(OPEN_BOOKS).encode_input(books)
 
 
 def test_a_workload_without_orders_is_refused():
@@ -153,7 +153,7 @@ def test_a_return_waits_for_the_outcome_of_its_order():
     assert feed.take() is None
     feed.settle(0, Answer.COMMITTED, "")
     work = feed.take()
-    assert work.saga == RETURN_ITEMS
+    assert work.flow == RETURN_ITEMS
     assert work.number == 3
     assert work.input["order_id"] == "run-536365-0"
 

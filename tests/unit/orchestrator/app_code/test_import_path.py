@@ -9,7 +9,7 @@ import pytest
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.telemetry.tracer import check_tracing
-from raytx.testing.run_all import CheckPlan, find_sagas
+from raytx.testing.run_all import CheckPlan, find_flows
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_a_file_path_is_refused_as_a_module_name(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     typed = typed.format(here=tmp_path)
-    for load in (load_app, lambda path: find_sagas(CheckPlan(path)), check_tracing):
+    for load in (load_app, lambda path: find_flows(CheckPlan(path)), check_tracing):
         with pytest.raises(DefiniteError, match="E_CONFIG") as caught:
             load(typed)
         assert told in caught.value.message

@@ -8,7 +8,8 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Command, Reply, Status, SubmitRequest

@@ -6,7 +6,8 @@ from pydantic import BaseModel, StrictInt
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.messages import SubmitRequest
 
 WAITER = ReplyTo("client", 1)

@@ -18,7 +18,7 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -123,7 +123,7 @@ class ChainBench:
     def __init__(self, *sagas: Saga) -> None:
         self.services = {one.name: one for one in (Left(), Right(), Provider())}
         flow = Flow(name="flow", input=Program, run=interpret, services=[*self.services.values()])
-        self._sagas = {(one.name, one.version): one for one in (flow, *sagas)}
+        self._flows = {(one.name, one.version): one for one in (flow, *sagas)}
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 10**9)
         self.log.keys_kept_ms = 24 * 3_600_000
         self.now_ms = NOW_MS
@@ -256,7 +256,7 @@ class ChainBench:
             effects = following
 
     def _start_shard(self, **more) -> Effects:
-        self.core = Coordinator(self._sagas, open_max=4_096, serializable=self.serializable, **more)
+        self.core = Coordinator(self._flows, open_max=4_096, serializable=self.serializable, **more)
         taken = self.log.take(
             TakeRequest(
                 schema=1,

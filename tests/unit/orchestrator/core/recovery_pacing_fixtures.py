@@ -7,7 +7,8 @@ from pydantic import BaseModel
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.recovery.recovery import INTERVAL_MS
-from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status

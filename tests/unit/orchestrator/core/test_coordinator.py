@@ -10,7 +10,7 @@ import pytest
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.state.states import TRANSITIONS, StateEvent
-from raytx.orchestrator.definitions.saga import Step, encode_plain
+from raytx.orchestrator.definitions.definition import Step, encode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.ids import (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
 from unit.orchestrator.core.bare_coordinator import core_of, submit

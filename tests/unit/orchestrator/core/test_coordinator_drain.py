@@ -8,7 +8,7 @@ import msgspec
 
 from raytx.client.handle import from_message
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.wire.messages import (
     Kind,

@@ -17,7 +17,8 @@ from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
 from raytx.admin.timeline.steps import shown_value
-from raytx.orchestrator.definitions.saga import Saga, decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.values.redaction import REDACTED, redact

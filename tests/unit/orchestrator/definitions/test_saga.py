@@ -9,7 +9,8 @@ import msgspec
 import pytest
 from pydantic import BaseModel, StrictInt, field_serializer
 
-from raytx.orchestrator.definitions.saga import Saga, Step, decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import Step, decode_plain, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.retry import RetryPolicy
 

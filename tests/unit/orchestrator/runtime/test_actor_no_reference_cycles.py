@@ -20,7 +20,7 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import payment
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store

@@ -19,7 +19,8 @@ from pydantic import BaseModel, StrictInt
 from integration.span_tree import problems
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.shard.tracing import EVENTS_MAX, ShardSpans
 from raytx.orchestrator.telemetry.tracer import Tracer

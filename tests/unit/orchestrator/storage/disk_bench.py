@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raytx.actors.runtime.steps.ledger import Retention, Row, RowState, finished, prepared
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.messages import Kind, Status
 from unit.orchestrator.storage.disk_bench import command
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, DatabaseService, RollbackOrder, StepError
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import BUILT_IN, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,

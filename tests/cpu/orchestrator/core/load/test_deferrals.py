@@ -6,7 +6,7 @@ import pytest
 
 from raytx import Abort, RetryPolicy, Saga, Step, StepFailed
 from raytx.orchestrator.core.policy.parking import FAULT_RETRY
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status, Tick

@@ -14,8 +14,8 @@ from raytx.actors.runtime.providers.async_calls import CALLS_AT_ONCE_MAX, AsyncC
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
 from raytx.deploy.in_process.external_calls import AppLoopThread
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
-from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Command, Kind
 
 CALL_MS = 100

@@ -14,7 +14,7 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

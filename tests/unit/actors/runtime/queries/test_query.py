@@ -19,7 +19,7 @@ from raytx.actors.runtime.stored_state import store
 from raytx.actors.service import Refused, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc import batching

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.queries import query_server, views
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
 from raytx.orchestrator.wire.records import encode

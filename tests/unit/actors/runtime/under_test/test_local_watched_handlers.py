@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raytx.actors.shop.inventory import Inventory, Reserved
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import (

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import asdict
 
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.definitions.saga import Context, decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import Context, decode_plain, encode_plain
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import ActKind, ActRequest, Status, Until
 from raytx.orchestrator.wire.records import Decision, Resolved

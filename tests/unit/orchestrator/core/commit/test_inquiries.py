@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import RetryPolicy
-from raytx.orchestrator.definitions.saga import RollbackOrder
+from raytx.orchestrator.definitions.definition import RollbackOrder
 from raytx.orchestrator.wire.erasure import erased
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,

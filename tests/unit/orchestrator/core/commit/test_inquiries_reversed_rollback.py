@@ -6,7 +6,8 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import RollbackOrder, Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Inquiry, Kind, Reply, Status, SubmitRequest

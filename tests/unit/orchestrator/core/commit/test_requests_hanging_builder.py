@@ -10,7 +10,8 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import Context, Saga, Step, encode_plain
+from raytx.orchestrator.definitions.definition import Context, Step, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore

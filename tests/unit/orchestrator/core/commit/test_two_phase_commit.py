@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.definitions.saga import RollbackOrder, encode_plain
+from raytx.orchestrator.definitions.definition import RollbackOrder, encode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus

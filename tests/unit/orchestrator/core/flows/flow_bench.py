@@ -9,11 +9,11 @@ from typing import Any
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx import Event, Flow, Refused, Saga, SerializableService, Service, State
+from raytx import Event, Flow, Refused, SerializableService, Service, State
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import Definition, decode_plain, encode_plain
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
@@ -129,7 +129,7 @@ class FlowBench:
     def restart(self, flow: Flow | Callable[..., Any] | None = None) -> None:
         """Crash the shard, and start its successor, perhaps with another definition."""
         if flow is not None:
-            self.flow = flow if isinstance(flow, Saga) else flow_of(flow)
+            self.flow = flow if isinstance(flow, Definition) else flow_of(flow)
         sagas = {(one.name, one.version): one for one in (self.flow, *self.other_flows)}
         serializable = {"wallet", *getattr(self.flow, "databases", ())}
         self.core = Coordinator(sagas, serializable=serializable, **self.options)

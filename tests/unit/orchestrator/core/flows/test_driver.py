@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, RetryPolicy, RollbackOrder, Step, StepFailed
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind, LockWait, Status
 from raytx.orchestrator.wire.reasons import Reason

@@ -10,7 +10,7 @@ import pytest
 from raytx import Step
 from raytx.orchestrator.core.commit.inquiries import is_asleep
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status, first_execution
 from raytx.orchestrator.wire.records import Parked, TransactionState
 from unit.orchestrator.core.flows.flow_bench import (

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import RetryPolicy, StepFailed
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status

@@ -9,7 +9,8 @@ from pydantic import BaseModel
 from raytx import MissingResultsError
 from raytx.client.handle import from_message
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.definitions.saga import Saga, encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import StoredTransaction, TransactionState

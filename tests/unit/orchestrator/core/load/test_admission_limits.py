@@ -21,7 +21,8 @@ from raytx.actors.service import Service, State
 from raytx.cli.submit import Submission, read_submissions
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.recovery.operator_actions import check_act
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga, Step, check_key, encode_plain
+from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX, Step, check_key, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,

@@ -9,7 +9,8 @@ from msgspec.structs import astuple, replace
 
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT
-from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import RollbackOrder, decode_plain, encode_plain
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.shard.service_channel import ServiceChannel

@@ -5,7 +5,7 @@ from datetime import timedelta
 from psycopg import Connection
 
 from raytx import DatabaseService
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.messages import Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of, stock, take
 

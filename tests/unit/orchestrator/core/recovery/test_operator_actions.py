@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raytx.orchestrator.definitions.saga import RollbackOrder, encode_plain
+from raytx.orchestrator.definitions.definition import RollbackOrder, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.log_messages import AppendStatus, Pause, Pauses
@@ -288,7 +288,7 @@ def test_a_reversed_rollback_does_not_wait_for_a_resolved_step() -> None:
 def pause(*paused: tuple[str, str], version: int = 1) -> Pauses:
     return Pauses(
         version,
-        [Pause(saga_name, service, "ann", "repairs", at_ms=0) for saga_name, service in paused],
+        [Pause(flow_name, service, "ann", "repairs", at_ms=0) for flow_name, service in paused],
     )
 
 

@@ -9,7 +9,7 @@ from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.core.recovery.receipt_checks import ANSWER_MS_MAX, RESEND_MS
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Kind, Status
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider

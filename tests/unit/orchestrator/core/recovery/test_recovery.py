@@ -13,7 +13,7 @@ from raytx.orchestrator.core.recovery.recovery import (
     PendingRecovery,
     RecoveryQueue,
 )
-from raytx.orchestrator.definitions.saga import Saga, encode_plain
+from raytx.orchestrator.definitions.definition import Definition, encode_plain
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendStatus
 from raytx.orchestrator.wire.messages import Inquiry, Kind, Status
@@ -228,7 +228,7 @@ def test_a_suspect_that_needs_no_user_code_is_finished_without_a_trial(
     decision, kind, monkeypatch
 ) -> None:
     """Hundreds of transactions may have waited for a provider across several restarts."""
-    monkeypatch.delattr(Saga, "decode_input")
+    monkeypatch.delattr(Definition, "decode_input")
     effects = suspects(1, 2, 3, decision=decision).adopted
     assert sent(effects) == [("a", kind, 1)] * 3
     assert effects.records == []
@@ -244,7 +244,7 @@ def committed_suspects(count: int) -> CoreBench:
 
 def test_only_the_performs_of_committed_suspects_wait_for_their_trials(monkeypatch) -> None:
     with monkeypatch.context() as no_user_code:
-        no_user_code.delattr(Saga, "decode_input")
+        no_user_code.delattr(Definition, "decode_input")
         bench = committed_suspects(3)
         assert sent(bench.adopted) == [("a", "COMMIT", 1)] * 3
         marks = Effects()

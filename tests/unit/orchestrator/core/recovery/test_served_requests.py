@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Saga, Step, StepError, WaitTimeout
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,

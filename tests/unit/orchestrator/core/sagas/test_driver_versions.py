@@ -14,7 +14,7 @@ from raytx.admin.audit.auditor import audit
 from raytx.admin.timeline.history import timeline
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -6,7 +6,7 @@ import pytest
 
 from raytx import RollbackOrder, Saga, Step
 from raytx.orchestrator.core.policy.calls import REPLACEMENTS_MAX
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.stored_state.store import row_of
-from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.storage.contents import chunks_of
 from raytx.orchestrator.storage.erasure import erase_ledger_rows
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot

@@ -1,6 +1,6 @@
-"""Finds the sagas whose recent transactions abort for technical reasons.
+"""Finds the flows whose recent transactions abort for technical reasons.
 
-A transaction is recent if it is among the last 100 of its saga that a shard has decided since it
+A transaction is recent if it is among the last 100 of its flow that a shard has decided since it
 started, and was decided in the last 15 minutes. An abort is not technical if it has one of the
 app's own codes, or E_CANCELLED, E_TOO_LITTLE, E_HELD or E_WAIT_TIMEOUT.
 """
@@ -22,8 +22,8 @@ _OUT_OF_TIME: Final = frozenset(
 )
 
 
-class FailingSaga(NamedTuple):
-    saga: str
+class FailingFlow(NamedTuple):
+    flow: str
     failed: int
     decided: int
     # The most frequent code comes first.
@@ -48,22 +48,22 @@ class FailingSaga(NamedTuple):
         )
 
 
-def failing_sagas(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[FailingSaga]:
+def failing_flows(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[FailingFlow]:
     """Every deploy replaces the shards, so all of their decisions belong to the running release."""
     recent: defaultdict[str, list[RecentDecision]] = defaultdict(list)
     for status in statuses:
-        for saga, decisions in status.recent_decisions.items():
-            recent[saga] += [
+        for flow, decisions in status.recent_decisions.items():
+            recent[flow] += [
                 decision
                 for decision in decisions
                 if abs(now_ms - decision.at_ms) < RECENT_MINUTES * 60_000
             ]
-    for saga, decisions in sorted(recent.items()):
+    for flow, decisions in sorted(recent.items()):
         failed = [decision for decision in sorted(decisions) if _is_technical(decision.code)]
         if len(failed) > FAILED_SHARE_MAX * len(decisions):
             codes = [code for code, _ in Counter(one.code for one in failed).most_common()]
             latest = next(one for one in reversed(failed) if one.code == codes[0])
-            yield FailingSaga(saga, len(failed), len(decisions), codes, latest.transaction)
+            yield FailingFlow(flow, len(failed), len(decisions), codes, latest.transaction)
 
 
 def _is_technical(code: str) -> bool:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.admin.health.failing_sagas import FailingSaga, failing_sagas
+from raytx.admin.health.failing_flows import FailingFlow, failing_flows
 from raytx.orchestrator.wire.statuses import ActorStatus, read_status
 
 NOW_MS = 10_000_000
@@ -22,14 +22,14 @@ def test_a_rare_saga_is_judged_by_itself_across_all_shards() -> None:
         shard(2, refund=["E_TIMEOUT", "E_FLOW_FAILED"]),
         ActorStatus(name="log"),
     ]
-    expected = FailingSaga(
+    expected = FailingFlow(
         "refund",
         failed=3,
         decided=4,
         codes=["E_FLOW_FAILED", "E_TIMEOUT"],
         example="1-E_FLOW_FAILED",
     )
-    assert list(failing_sagas(statuses, NOW_MS)) == [expected]
+    assert list(failing_flows(statuses, NOW_MS)) == [expected]
 
 
 @pytest.mark.parametrize(
@@ -41,4 +41,4 @@ def test_a_rare_saga_is_judged_by_itself_across_all_shards() -> None:
     ],
 )
 def test_business_outcomes_and_rare_or_old_failures_do_not_count(status: ActorStatus) -> None:
-    assert list(failing_sagas([status], NOW_MS)) == []
+    assert list(failing_flows([status], NOW_MS)) == []

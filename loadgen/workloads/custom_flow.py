@@ -1,4 +1,4 @@
-"""A user's own saga as a workload: the app's `opening`, then the saga's `example` inputs."""
+"""A user's own flow as a workload: the app's `opening`, then the flow's `example` inputs."""
 
 import fcntl
 import os
@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from raytx.loadgen.workloads.workload import Answer, Feed, Source, Work
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Saga, encode_plain, named
+from raytx.orchestrator.definitions.definition import Definition, encode_plain, named
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import NEXT_SAMPLE
@@ -49,41 +49,41 @@ def _last_record(data: Path) -> int:
 
 
 class Samples(Source):
-    """A saga's examples, starting at number `first` and advancing by `step`.
+    """A flow's examples, starting at number `first` and advancing by `step`.
 
     Several processes can share the examples by taking turns.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION when the saga has no valid example or the app's opening is
+        DefiniteError: E_SAGA_DEFINITION when the flow has no valid example or the app's opening is
             invalid. The feed raises the same error if a later example fails.
     """
 
     def __init__(
-        self, app: App, saga: Saga, *, orders: int, run: str, first: int = 0, step: int = 1
+        self, app: App, flow: Definition, *, orders: int, run: str, first: int = 0, step: int = 1
     ) -> None:
         self.orders = orders
         self.run = run
-        self.orders_are = frozenset({saga.name})
-        self._saga = saga
+        self.orders_are = frozenset({flow.name})
+        self._flow = flow
         self._first = first
         self._step = step
         self._opening = app.opening_inputs()
-        saga.sample(first)
+        flow.sample(first)
 
     def opening(self) -> Feed:
         return AppOpeningFeed(self._opening)
 
     def work(self, number: int) -> Work:
-        assert self._saga.example is not None
+        assert self._flow.example is not None
         sample = self._first + number * self._step
         try:
-            data = self._saga.example(sample)
+            data = self._flow.example(sample)
         except Exception as error:
             message = (
-                f"{named(self._saga)}: its example {sample} raised {type(error).__name__}: {error}"
+                f"{named(self._flow)}: its example {sample} raised {type(error).__name__}: {error}"
             )
             raise DefiniteError(ErrorCode.SAGA_DEFINITION, message) from error
-        return Work(number, self._saga.name, f"{self.run}-{number}", data)
+        return Work(number, self._flow.name, f"{self.run}-{number}", data)
 
 
 class AppOpeningFeed(Feed):
@@ -94,10 +94,10 @@ class AppOpeningFeed(Feed):
     The transactions have the same keys in every run, so they take effect once per data directory.
     """
 
-    def __init__(self, opening: Sequence[tuple[Saga, BaseModel]]) -> None:
+    def __init__(self, opening: Sequence[tuple[Definition, BaseModel]]) -> None:
         self._entries = [
-            Work(number, saga.name, f"opening-{number}-{zlib.crc32(encode_plain(data)):08x}", data)
-            for number, (saga, data) in enumerate(opening)
+            Work(number, flow.name, f"opening-{number}-{zlib.crc32(encode_plain(data)):08x}", data)
+            for number, (flow, data) in enumerate(opening)
         ]
         super().__init__(self._entries.__getitem__, [0] if opening else [])
 
@@ -105,7 +105,7 @@ class AppOpeningFeed(Feed):
         if answer is not Answer.COMMITTED:
             raise DefiniteError(
                 code or ErrorCode.UNREACHABLE,
-                f"the app's opening transaction {number} ({self._entries[number].saga}) "
+                f"the app's opening transaction {number} ({self._entries[number].flow}) "
                 "did not commit",
             )
         if number + 1 < len(self._entries):
