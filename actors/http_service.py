@@ -41,7 +41,7 @@ from raytx.orchestrator.rpc.http_connections import (
     is_http_url,
 )
 from raytx.orchestrator.values.boxes import boxed, model_for
-from raytx.orchestrator.values.codec import describe, field_name, parts_of
+from raytx.orchestrator.values.codec import codec_of, describe, field_name, parts_of
 from raytx.orchestrator.values.json_documents import json_form, read_model
 
 if TYPE_CHECKING:
@@ -297,7 +297,7 @@ def _declared(
     return Operation(
         name=name,
         prepares=prepares,
-        request=request,
+        request_codec=codec_of(request),
         result=result,
         run=partial(participant.run, message, result),
         commit=partial(participant.commit, f"{name}.commit") if prepares else None,

@@ -2,7 +2,8 @@
 
 The plain form has every field, so a new field changes the bytes of a value that means what it meant
 before. A member of the plain form is *spare* if its reader would not miss it: it holds its default,
-or the reader ignores it. A payload *extends* another if it only adds spare members.
+or the reader ignores it. A payload *extends* another if it only adds spare members. A
+handler's last argument is spare too, if it holds its default.
 
 A field with a default factory such as `uuid4` gets another value whenever old data is read. Flows
 and request builders must be deterministic, so they must not copy such a field into a request for a
@@ -28,6 +29,7 @@ from pydantic.fields import FieldInfo
 from raytx.orchestrator.values.codec import Codec, codec_of
 from raytx.orchestrator.values.comparison import field_names, is_record
 from raytx.orchestrator.values.notes import same_members
+from raytx.orchestrator.values.parameters import without_default
 from raytx.orchestrator.values.plain import (
     ABSENT,
     decode_plain,
@@ -53,6 +55,8 @@ Member = tuple[type, Any]
 
 def extends(codec: Codec, new: bytes, old: bytes) -> bool:
     """Whether a payload equals an older one, apart from the spare members that it adds."""
+    if any(extends(*shorter, old) for shorter in without_default(codec, new)):
+        return True
     with suppress(Exception):
         forms = without_added(codec, new, old), decode_plain(old)
         reduced, stored = (without_offsets(encode_plain(form)) for form in forms)
@@ -111,6 +115,9 @@ def extends_any(codec: Codec, new: bytes, is_old: Callable[[bytes], bool], marks
     `marks` is the old model's `marks_of`, which makes the first guess right. Without it, the likely
     sets of new fields are tried first.
     """
+    shorter = without_default(codec, new)
+    if any(is_old(less) or extends_any(own, less, is_old, marks) for own, less in shorter):
+        return True
     plain = decode_plain(new)
     found = records_with(codec.decode(new), plain)
     records = [(record, own, dict(own)) for record, (own,) in found if own is not None]

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from pydantic import BaseModel
 
@@ -10,6 +10,8 @@ from raytx.orchestrator.values.schemas import nodes, schema_of
 
 # The fields of named tuples, in order, by the names of their classes.
 Layouts = dict[str, list[str]]
+# The layout of a handler's parameters has this name.
+ARGUMENTS: Final = "arguments"
 
 
 @cache
@@ -29,13 +31,15 @@ def moved_fields(old: Layouts, new: Layouts) -> Iterator[str]:
         # A class that was renamed or moved is recognised by its fields.
         renamed = [now for other, now in new.items() if other not in old and {*before} <= {*now}]
         candidates = [new[name]] if name in new else renamed
-        if candidates and all(_has_moved(before, now) for now in candidates):
+        if candidates and all(has_moved(before, now) for now in candidates):
+            owner = f"the named tuple {name.rpartition('.')[2]}"
+            owner, parts = ("the handler", "parameters") if name == ARGUMENTS else (owner, "fields")
             yield (
-                f"the named tuple {name.rpartition('.')[2]} had the fields ({', '.join(before)}) "
-                f"and now has ({', '.join(candidates[0])}), but its values are stored by position: "
-                "keep the order, and add new fields last"
+                f"{owner} had the {parts} ({', '.join(before)}) and now has "
+                f"({', '.join(candidates[0])}), but its values are stored by position: keep the "
+                f"order, and add new {parts} last"
             )
 
 
-def _has_moved(before: list[str], now: list[str]) -> bool:
+def has_moved(before: list[str], now: list[str]) -> bool:
     return any(field in now and now.index(field) != at for at, field in enumerate(before))

@@ -23,6 +23,7 @@ from raytx.orchestrator.limits import (
 )
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_query
 from raytx.orchestrator.values.codec import encode_data
+from raytx.orchestrator.values.named_tuples import Layouts
 from raytx.orchestrator.wire.ids import is_id
 
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
@@ -99,13 +100,15 @@ def encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
     return plain(event), encoded_data(f"event {event}", body, EVENT_BYTES_MAX)
 
 
-def encoded_data(what: str, data: Any, bytes_max: int) -> bytes:
+def encoded_data(what: str, data: Any, bytes_max: int, layouts: Layouts | None = None) -> bytes:
     """Encode data without validating it, because the receiver validates it.
 
     None is sent as `{}`, and arrives as None unless the declared type accepts an empty dictionary.
     """
     try:
-        payload = fresh_context().run(encode_data, {} if data is None else as_python(data))
+        payload = fresh_context().run(
+            encode_data, {} if data is None else as_python(data), layouts=layouts
+        )
     except ValueError as error:
         raise invalid_input(f"{what}: {error}") from None
     check_size(what, len(payload), bytes_max)

@@ -13,13 +13,14 @@ from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_encodable
 from raytx.orchestrator.transaction_log.names import unknown_name
 from raytx.orchestrator.values.boxes import Box, boxed
+from raytx.orchestrator.values.named_tuples import ARGUMENTS
+from raytx.orchestrator.values.parameters import Parameters, packed, request_of
 
 SNAPSHOT_QUERIES_MAX = 10_000
 QueryData = object
 QuerySpec = (
-    tuple[str, str]
-    | tuple[str, str, QueryData]
-    | tuple[Callable[..., Any], QueryData]
+    tuple[str, str, *tuple[QueryData, ...]]
+    | tuple[Callable[..., Any], *tuple[QueryData, ...]]
     | Callable[..., Any]
 )
 
@@ -39,36 +40,45 @@ def checked_snapshot(
 
 
 def checked_query(
-    deployment: Deployment, service: Any, name: Any = None, request: Any = None
+    deployment: Deployment, service: Any, name: Any = ..., *given: Any
 ) -> SnapshotQuery:
     # A lazy client knows only its own app until it has reached the deployment.
     services = deployment.record.services or [*deployment.app.by_service]
     model = None
     if callable(service):
         first = name
-        service, name, expected, model = query_named_by(service)
-        is_name = isinstance(first, str) and not issubclass(expected, Box)
-        if is_name or (first is not None and request is not None):
+        service, name, codec, model = query_named_by(service)
+        if isinstance(first, str) and not issubclass(codec.model, Box):
             raise invalid_input("name: a handler is followed only by its request", "name")
-        request = request if first is None else first
-        request = boxed(expected, None) if request is None else request
+        try:
+            request = packed(codec, first, *given)
+        except ValueError as error:
+            raise invalid_input(f"{service}.query_{name} {error}") from None
+        request = boxed(codec.model, None) if request is None else request
+        count = len(codec.names) if isinstance(codec, Parameters) else 1
+    else:
+        arguments = [argument for argument in given if argument is not ...]
+        request = request_of(arguments)
+        count = len(arguments)
     if service not in services:
         raise unknown_name("service", str(service), services)
     if not isinstance(name, str) or not is_encodable(name):
-        raise invalid_input(f"name: {name!r} is not the name of a query", "name")
-    payload = encoded_data(f"{service}.{name}", request, INPUT_BYTES_MAX)
+        raise invalid_input(
+            f"name: {None if name is ... else name!r} is not the name of a query", "name"
+        )
+    # This note tells several arguments from one list. A query is not stored, so it needs no names.
+    layouts = {ARGUMENTS: [""] * count} if count > 1 else None
+    payload = encoded_data(f"{service}.{name}", request, INPUT_BYTES_MAX, layouts)
     return SnapshotQuery(plain(service), plain(name), payload, model)
 
 
 def _in_snapshot(deployment: Deployment, label: str, query: QuerySpec) -> SnapshotQuery:
     parts: Any = (query,) if callable(query) else query
-    is_query = isinstance(parts, tuple | list) and len(parts) in (
-        (1, 2) if parts and callable(parts[0]) else (2, 3)
-    )
+    is_query = isinstance(parts, tuple | list) and (len(parts) > 1 or any(map(callable, parts)))
     if not isinstance(label, str) or not is_query:
         raise invalid_input(
             f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a label that maps to "
-            "(service, query) or (service, query, request), or to (handler, request)",
+            "(handler, *arguments) or (service, query, *arguments)",
             "queries",
         )
     return checked_query(deployment, *parts)

@@ -20,7 +20,6 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
-from raytx.actors.runtime.queries.query import NoRequest
 from raytx.admin.deployed import open_log
 from raytx.admin.transactions.listed import LISTED_BYTES_MAX
 from raytx.client import json_forms
@@ -497,8 +496,8 @@ class HttpApi:
         caller.require("queries", full_name)
         if caller.token is not None and full_name not in caller.token.queries:
             query = json_forms.query_of(self._client.deployment.app, service, name)
-            if query is not None and query.request is NoRequest:
-                why = "`*` does not cover a query without a request, so list it by name"
+            if query is not None and query.may_be_helper:
+                why = "`*` covers only queries with one parameter, so list this one by name"
                 raise caller.forbidden("queries", f"{full_name!r}: {why}")
 
     async def _require_for_transaction(

@@ -36,6 +36,7 @@ from raytx.orchestrator.storage.tables import ANY_LENGTH
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
+from raytx.orchestrator.values.parameters import packed
 from raytx.orchestrator.wire.messages import RESUME, Caution, Command, Kind
 
 # The kind of message that runs an operation, by the ledger state that it leads to.
@@ -78,13 +79,14 @@ class ServiceBench:
             service, service.bound, HazardRules.of(allow, service.name)
         )
 
-    def prepare(self, transaction: str, operation: str, request: Any) -> Any:
+    def prepare(self, transaction: str, operation: str, request: Any = ..., *more: Any) -> Any:
         """Prepare an operation.
 
         Args:
             transaction: any name for the transaction.
             operation: the name of the operation, without `prepare_` or `transact_`.
-            request: the request, as a model or plain data.
+            request: the handler's first argument, as a model or plain data.
+            more: its further arguments.
 
         Returns:
             The result, or the `Refused` or `NotYet` that the handler returned.
@@ -94,11 +96,11 @@ class ServiceBench:
                 E_SERVICE_DEFINITION if the result cannot be stored; E_TOO_LARGE if a step
                 of a serializable service uses too many keys or bytes.
         """
-        return self._run(transaction, operation, request, "PREPARED")
+        return self._run(transaction, operation, (request, *more), "PREPARED")
 
-    def perform(self, transaction: str, operation: str, request: Any) -> Any:
+    def perform(self, transaction: str, operation: str, request: Any = ..., *more: Any) -> Any:
         """Perform an operation. The arguments, result and errors are the same as for `prepare`."""
-        return self._run(transaction, operation, request, "DONE")
+        return self._run(transaction, operation, (request, *more), "DONE")
 
     def hold(self, transaction: str) -> None:
         """Simulate a flow that waits after its steps at a `SerializableService`.
@@ -132,19 +134,20 @@ class ServiceBench:
         """Roll back a prepared operation."""
         self._finish(transaction, operation, "ROLLED_BACK")
 
-    def done(self, transaction: str, operation: str, request: Any) -> Any:
+    def done(self, transaction: str, operation: str, request: Any = ..., *more: Any) -> Any:
         """Prepare an operation, commit it unless it is refused, and return the prepare's result."""
-        result = self.prepare(transaction, operation, request)
+        result = self.prepare(transaction, operation, request, *more)
         if not isinstance(result, Refused | NotYet):
             self.commit(transaction, operation)
         return result
 
-    def query(self, name: str, request: Any = None) -> Any:
+    def query(self, name: str, request: Any = ..., *more: Any) -> Any:
         """Run a query, which sees the committed state and the holds of prepared operations.
 
         Args:
             name: the name of the query, without `query_`.
-            request: the request, as a model or plain data.
+            request: the handler's first argument, as a model or plain data.
+            more: its further arguments.
 
         Returns:
             The answer, or the `Refused` that the query returned.
@@ -156,7 +159,8 @@ class ServiceBench:
         """
         query = find_query(self.service.bound_queries, self.service.name, name)
         state = self.state.read_only(self._locks.holds)
-        return query.ask(state, query.read_request(_encoded(request)))[0]
+        payload = _encoded(name, query.request_codec, request, *more)
+        return query.ask(state, query.read_request(payload))[0]
 
     def migrate(self, old: Mapping[str, Any], *, applied: int = 0) -> None:
         """Replace the state with the result of migrating the entries of an earlier version.
@@ -193,11 +197,11 @@ class ServiceBench:
     def _check(self, service: Service) -> None:
         refuse_in_memory([service])
 
-    def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
+    def _run(self, transaction: str, name: str, arguments: tuple[Any, ...], state: str) -> Any:
         if (transaction, name) in self.rows:
             raise KeyError(f"{name} of {transaction} already has a ledger row")
         operation = self._operations[name]
-        payload = _encoded(request, operation.request_codec)
+        payload = _encoded(name, operation.request_codec, *arguments)
         command = Command(
             transaction,
             name,
@@ -395,9 +399,13 @@ class PlainState(OperationState):
         return self._stored_nothing.layered(self._writes, self._index)
 
 
-def _encoded(request: Any, *targets: Codec) -> bytes:
+def _encoded(name: str, codec: Codec, *arguments: Any) -> bytes:
     try:
-        return encode_request(request, targets)
+        request = packed(codec, *arguments)
+    except ValueError as error:
+        raise invalid_input(f"{name} {error}") from None
+    try:
+        return encode_request(request, (codec,))
     except ValueError as error:
         raise invalid_input(f"the request cannot be sent: {error}") from None
 
@@ -455,10 +463,11 @@ class SqlServiceBench(ServiceBench):
         self._transaction.rollback()
         self.db.close()
 
-    def query(self, name: str, request: Any = None) -> Any:
+    def query(self, name: str, request: Any = ..., *more: Any) -> Any:
         """See `ServiceBench`; a query that writes raises psycopg's error."""
         query = find_query(self.service.bound_queries, self.service.name, name)
-        return self._read(query.ask, query.read_request(_encoded(request)))[0]
+        payload = _encoded(name, query.request_codec, request, *more)
+        return self._read(query.ask, query.read_request(payload))[0]
 
     def audit(self, **options: Any) -> ServiceAudit:
         """Run the service's own audit over its tables and the ledger."""
@@ -470,9 +479,9 @@ class SqlServiceBench(ServiceBench):
         if not isinstance(service, SqlService):
             raise config_error(f"service: {service!r} is not a SqlService: use ServiceBench")
 
-    def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
+    def _run(self, transaction: str, name: str, arguments: tuple[Any, ...], state: str) -> Any:
         with self._savepoint():
-            return super()._run(transaction, name, request, state)
+            return super()._run(transaction, name, arguments, state)
 
     def _finish(self, transaction: str, name: str, state: str) -> Refused | None:
         with self._savepoint():

@@ -1,4 +1,4 @@
-"""Adapts a handler that takes or returns a plain type to the boxes that the runtime uses."""
+"""Adapts a handler that has plain types or several parameters to the models of the runtime."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -9,6 +9,8 @@ from pydantic import BaseModel, ValidationError
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.definitions.no_result import NoResult
 from raytx.orchestrator.values.boxes import Box, unboxed
+from raytx.orchestrator.values.codec import Codec
+from raytx.orchestrator.values.parameters import Parameters
 from raytx.orchestrator.values.readers import describe
 
 Handler = Callable[..., Any]
@@ -37,6 +39,19 @@ def adapted(handler: Handler, result: type[BaseModel] | None, *, is_async: bool 
         return packed(await handler(*map(unboxed, arguments)))
 
     return wraps(handler)(call_async if is_async else call)
+
+
+def spread(handler: Handler, request: Codec, position: int = 1) -> Handler:
+    """Return a handler that takes its parameters as one unboxed request, at this position."""
+    if not isinstance(request, Parameters):
+        return handler
+
+    @wraps(handler)
+    def call(*given: Any) -> Any:
+        arguments = request.arguments_in(given[position])
+        return handler(*given[:position], *arguments, *given[position + 1 :])
+
+    return call
 
 
 def has_box(*models: type[BaseModel]) -> bool:

@@ -12,13 +12,14 @@ from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers import binding
 from raytx.actors.runtime.handlers.invocation import describe_raised
 from raytx.actors.runtime.handlers.operation import Refused
-from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box
+from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box, spread
 from raytx.orchestrator.app_code import user_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.values.boxes import unboxed
-from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.codec import Codec, codec_of
+from raytx.orchestrator.values.named_tuples import ARGUMENTS
 from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
 
@@ -38,14 +39,23 @@ class Query:
     """One query, bound to its service. `name` omits the prefix `query_`."""
 
     name: str
-    request: type[BaseModel]
+    request_codec: Codec
     answer: type[BaseModel]
     run: Callable[[Any, Any], Any]
+
+    @property
+    def request(self) -> type[BaseModel]:
+        return self.request_codec.model
+
+    @property
+    def may_be_helper(self) -> bool:
+        """Whether the method has several parameters or none, as helpers often do."""
+        return self.request is NoRequest or ARGUMENTS in self.request_codec.layouts
 
     def read_request(self, payload: bytes) -> BaseModel:
         """Decode a request; raises E_INVALID_INPUT, naming the field."""
         try:
-            return cast("BaseModel", codec_of(self.request).decode(payload, is_new=True))
+            return cast("BaseModel", self.request_codec.decode(payload, is_new=True))
         except ValidationError as error:
             raise misfit(self.name, error) from None
         except RecursionError:
@@ -133,10 +143,10 @@ def bind_queries(service: object) -> Queries:
         try:
             request, answer = _models(cls, name)
             run = getattr(service, f"query_{name}")
-            if request is NoRequest:
+            if request.model is NoRequest:
                 run = _without_request(run)
-            if has_box(request, answer):
-                run = adapted(run, answer)
+            if has_box(request.model, answer):
+                run = adapted(spread(run, request), answer)
             if binding.is_provider_query(cls, f"query_{name}"):
                 run = _advising_a_flow(run, cls, name)
             queries[name] = Query(name, request, answer, run)
@@ -175,17 +185,16 @@ def _query_names(cls: type) -> list[str]:
 
 
 @lru_cache(maxsize=256)
-def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
+def _models(cls: type, name: str) -> tuple[Codec, type[BaseModel]]:
     """Check a query's signature only once: `raytx test` starts a service thousands of times."""
     binding.check_state_method(cls, f"query_{name}")
-    if binding.takes_only_state(cls, f"query_{name}"):
-        binding.check_takes_state(cls, f"query_{name}")
-        return NoRequest, binding.answer_model_of(cls, f"query_{name}")
-    models = binding.models_of(cls, f"query_{name}", "answer", (Refused,))
-    if has_box(*models):
+    request, answer = binding.models_of(cls, f"query_{name}", "answer", (Refused,))
+    if has_box(request.model, answer):
         # Before queries had plain types, such a method could only be a helper.
         binding.check_takes_state(cls, f"query_{name}")
-    return models
+    return codec_of(NoRequest) if binding.takes_only_state(
+        cls, f"query_{name}"
+    ) else request, answer
 
 
 def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
@@ -207,8 +216,8 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
     return found
 
 
-def query_named_by(handler: Any) -> tuple[str, str, type[BaseModel], type[BaseModel]]:
-    """Return the names of a query's service and of the query, and its request and answer models.
+def query_named_by(handler: Any) -> tuple[str, str, Codec, type[BaseModel]]:
+    """Return the names of a query's service and itself, its request's codec and answer's model.
 
     Raises:
         DefiniteError: E_INVALID_INPUT if this is not a query of a service instance;

@@ -25,6 +25,7 @@ from raytx.orchestrator.core.policy.loss_rules import served_step
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.definition import BuilderError, Context, Step, decode_plain
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.parameters import decode_named
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Parent
 
@@ -105,7 +106,7 @@ def may_send(
     has_new_input = txn.begun.due_ms and isinstance(txn.begun.origin, Parent)
     if confirmed in txn.lost_run.finding or (not has_new_input and is_certain()):
         return True
-    shown = clipped(str(redact(decode_plain(request))), REQUEST_CHARS_MAX) if request else "unknown"
+    shown = clipped(str(redact(decode_named(request))), REQUEST_CHARS_MAX) if request else "unknown"
     call.enforce(txn, loss_rules.on_doubted_request(step, confirmed, shown))
     return False
 

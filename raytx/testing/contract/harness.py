@@ -20,6 +20,7 @@ from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.parameters import decode_named
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import (
@@ -79,7 +80,7 @@ class StepMessage(NamedTuple):
         text = f"{self.number}: {self.kind.name.lower()} {self.sample.operation}"
         if self.kind is not self.sample.first:
             return text
-        return f"{text} {short(decode_plain(self.sample.request))}"
+        return f"{text} {short(decode_named(self.sample.request))}"
 
 
 _FIELDS_OF = attrgetter(*ProviderHold.__slots__)
@@ -325,7 +326,7 @@ class ContractHarness:
             holds,
             sample.operation,
             problem,
-            request=decode_plain(sample.request),
+            request=decode_named(sample.request),
             difference=difference,
             sent=self.sent,
         )

@@ -115,6 +115,51 @@ def test_handlers_run_on_the_engine_of_their_service(rig, driver):
     check_payments(rig)
 
 
+@pytest.mark.parametrize("kind", [DatabaseService, DjangoService])
+def test_every_handler_may_take_several_arguments(rig, monkeypatch, kind):
+    lent = Session if kind is DatabaseService else object
+
+    def add(db, account, amount):
+        if kind is DatabaseService:
+            return book(db, account, amount)
+        return accounts().filter(id=account).update(balance=F("balance") + amount)
+
+    class Shop(kind):
+        name = "east"
+        transaction_isolation = "READ COMMITTED"
+
+        def query_fee(self, db: lent, amount: int, percent: int = 10) -> int:
+            return amount * percent // 100
+
+        def prepare_take(self, db: lent, account: int, amount: int) -> None:
+            add(db, account, -amount)
+
+        def rollback_take(
+            self, db: lent, account: int, amount: int, result: None, reason: AbortReason
+        ) -> None:
+            add(db, account, amount - len(reason.code))
+
+        def transact_give(self, db: lent, account: int, amount: Decimal) -> None:
+            add(db, account, int(amount))
+
+        def transact_tip(self, db: lent) -> None:
+            add(db, 1, 1)
+
+    async def order(tx, amount):
+        fee = await tx.step(rig.east.query_fee, amount)
+        await tx.step(rig.east.prepare_take, 0, amount)
+        await tx.step(rig.east.transact_give, 1, Decimal(amount - fee))
+        await tx.step(rig.east.transact_tip)
+        if amount == 20:
+            raise Abort("NO")
+
+    use_in_django(rig, monkeypatch)
+    is_django = kind is DjangoService
+    rig.east = type("Shop", (Shop,), {"alias": "east"})() if is_django else Shop(rig.urls[0])
+    assert [rig.run(order, amount).code for amount in (10, 20)] == ["", "NO"]
+    assert (rig.balances(0)[0], rig.balances(1)[0]) == (88, 110)
+
+
 @pytest.mark.each_dialect
 def test_on_commit_runs_once_after_the_commit_of_each_handler(rig, monkeypatch):
     def change(handler, amount):

@@ -133,16 +133,19 @@ GOOD = {"prepare_x": _prepare, "commit_x": _finish, "rollback_x": _finish}
         ),
         (
             {**GOOD, "prepare_x": _too_few},
-            "prepare_x takes 1 arguments after self, but must take 2",
+            "commit_x takes 3 arguments after self, but must take (state, result)",
         ),
-        ({**GOOD, "ask_x": _plain_ask}, "prepare_x takes 2 arguments after self, but must take 3"),
+        (
+            {**GOOD, "ask_x": _plain_ask},
+            "prepare_x takes 2 arguments after self, but must take (state, request, answer)",
+        ),
         (
             {**GOOD, "prepare_x": Vault.prepare_slow, "ask_x": _plain_ask},
             "ask_x must be `async def`",
         ),
         (
             {**GOOD, "prepare_x": Vault.prepare_slow, "ask_x": _other_ask},
-            "ask_x must take the request Hold",
+            "ask_x must take (request: Hold)",
         ),
         ({**GOOD, "prepare_x": _unresolved}, "prepare_x has an annotation that cannot be resolved"),
         ({**GOOD, "prepare_x": staticmethod(_prepare)}, "prepare_x must be a plain method"),

@@ -118,7 +118,11 @@ def refusal(make):
         ({"prepare_sit": async_yielding}, "prepare_sit", "write `def prepare_sit`"),
         ({"commit_sit": by_name}, "commit_sit", "drop the * before it"),
         ({"prepare_sit": any_number}, "prepare_sit", "drop the * before it"),
-        ({"commit_sit": prepare}, "commit_sit", "takes 2 arguments after self, but must take 3"),
+        (
+            {"commit_sit": prepare},
+            "commit_sit",
+            "takes 2 arguments after self, but must take (state, request, result)",
+        ),
         (
             {"commit_sit": narrow(finish)},
             "commit_sit",
@@ -135,7 +139,7 @@ def refusal(make):
         ({"commit_sit": None, "comit_sit": finish}, "commit_sit", "rename comit_sit"),
         ({"rollback_sit": None, "rolback_sit": finish}, "rollback_sit", "rename rolback_sit"),
         ({"prepare_sit": None, "prepair_sit": prepare}, "commit_sit", "rename prepair_sit"),
-        ({"prepare_sit": prepare_asked, "aks_sit": ask}, "prepare_sit", "rename aks_sit"),
+        ({"prepare_sit": prepare_asked, "aks_sit": ask}, "commit_sit", "rename aks_sit"),
         (
             {f"{part}_sitDown": PARTS[f"{part}_sit"] for part in ("prepare", "commit", "rollback")},
             "prepare_sitDown",

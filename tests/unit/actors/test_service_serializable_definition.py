@@ -76,7 +76,7 @@ def test_compensating_handlers_are_refused_on_a_serializable_service(part: str) 
         ({"transact_book": async_book}, "makes no external calls.*write `def transact_book"),
         ({"transact_book": undecided}, "must not return NotYet"),
         ({"transact_book": yielding}, "contains a yield"),
-        ({"transact_book": stateless}, "must take 2: write `def transact_book"),
+        ({"transact_book": stateless}, "the state first, not Seat: write `def transact_book"),
         ({"transact_book": staticmethod(book)}, "must be a plain method"),
         ({"transact_book": untyped}, "must annotate its request with a type"),
         ({"transact_book": resultless}, "must annotate one result besides Refused with"),

@@ -337,7 +337,7 @@ def no_answer(self: Any, state: State, request: Owned): ...
     [
         ("query_x", asynchronous, "query_x is `async def`, but a query only reads the state"),
         ("query_x", yielding, "query_x contains a yield"),
-        ("query_x", without_state, "takes 1 arguments after self, but must take 2: write `def"),
+        ("query_x", without_state, "must take the state first: write `def"),
         ("query_x", staticmethod(right), "must be a plain method"),
         ("query_X", right, "lower-case letters"),
         ("query_x", unknown_answer, "one answer besides Refused with a type"),

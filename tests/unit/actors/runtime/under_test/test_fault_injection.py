@@ -9,6 +9,7 @@ from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.under_test.fault_injection import Draws, FaultyService
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
@@ -29,7 +30,7 @@ def operation(**more: Any):
     return Operation(
         name="x",
         prepares=True,
-        request=Anything,
+        request_codec=codec_of(Anything),
         result=Anything,
         run=lambda *_: Anything(n=1),
         commit=lambda *_: None,
