@@ -21,7 +21,7 @@ def query(
         list[str] | None,
         typer.Argument(
             metavar="[JSON] [SERVICE NAME [JSON]]...",
-            help="The request as a JSON object, followed by any further queries.",
+            help="The request as JSON, followed by any further queries.",
         ),
     ] = None,
     *,

@@ -57,6 +57,9 @@ class Shelf(SerializableService):
     def query_all(self, state: State) -> dict[str, int]:
         return dict(state.items())
 
+    def query_worth(self, state: State, sku: str, cents: int) -> str:
+        return f"{sku} {cents}"
+
 
 class Card(Service):
     name = "card"
@@ -164,6 +167,15 @@ def test_a_token_must_name_a_query_that_may_be_a_helper(raytx_client, right, sta
     snapshot = {"queries": {"all": {"service": "shelf", "query": "all"}}}
     assert http.post("/v1/services/shelf/queries/all", json={}).status_code == status
     assert http.post("/v1/snapshots", json=snapshot).status_code == status
+
+
+def test_json_gives_a_query_several_arguments_as_an_array(raytx_client):
+    assert json.loads(command(raytx_client, "query", "shelf", "worth", '["a", 2]')) == "a 2"
+    for right, status in [("shelf.*", 403), ("shelf.worth", 200)]:
+        app = create_app(raytx_client, tokens=[Token(name="a", secret="s" * 32, queries=[right])])
+        http = TestClient(app, "http://localhost", headers={"Authorization": f"Bearer {'s' * 32}"})
+        assert http.post("/v1/services/shelf/queries/worth", json=["a", 2]).status_code == status
+    assert "prefixItems" in http.get("/openapi.json").text
 
 
 def test_a_query_that_may_be_a_helper_is_checked_only_if_it_is_listed():

@@ -136,7 +136,7 @@ GOOD = {"prepare_x": _prepare, "commit_x": _finish, "rollback_x": _finish}
             "commit_x takes 3 arguments after self, but must take (state, result)",
         ),
         (
-            {**GOOD, "ask_x": _plain_ask},
+            {**GOOD, "ask_x": _other_ask},
             "prepare_x takes 2 arguments after self, but must take (state, request, answer)",
         ),
         (
