@@ -37,8 +37,7 @@ class Accounts(SerializableService):
         state.take(f"balance/{debit.owner}", debit.amount)
         return None
 
-    def transact_leave(self, state: State, move: tuple[str, str]) -> Account | Refused:
-        owner, target = move
+    def transact_leave(self, state: State, owner: str, target: str) -> Account | Refused:
         if refused := self.absent(state, owner):
             return refused
         state[f"at/{owner}"] = target
@@ -62,10 +61,10 @@ def home(owner: str, count: int) -> str:
     return f"accounts_{crc32(owner.encode()) % count}"  # `hash` differs between processes
 
 
-async def routed(tx: Tx, copy: str, operation: str, request: object) -> object:
+async def routed(tx: Tx, copy: str, operation: str, *arguments: object) -> object:
     while True:
         try:
-            return await tx.step(f"{copy}.{operation}", request)
+            return await tx.step(f"{copy}.{operation}", *arguments)
         except StepError as error:
             if error.code != "ELSEWHERE" or not error.message.startswith("accounts_"):
                 raise
@@ -83,7 +82,7 @@ def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
     @Flow.define(services=copies, name="move", version=version, example=example)
     async def move(tx: Tx, account: Account) -> None:
         target = home(account.owner, count)
-        leaving = await routed(tx, target, "leave", (account.owner, target))
+        leaving = await routed(tx, target, "leave", account.owner, target)
         await tx.step(f"{target}.arrive", leaving)
 
     @Flow.define(services=copies, name="register", version=version, example=example)

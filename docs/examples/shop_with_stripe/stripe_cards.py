@@ -52,9 +52,9 @@ class Cards(Service):
         self.intents = self.stripe.payment_intents
         super().__init__()
 
-    def prepare_hold(self, call: Call, charge: tuple[str, int]) -> Payment | Refused:
+    def prepare_hold(self, call: Call, card: str, cents: int) -> Payment | Refused:
         """Authorize a card while the customer is not there to authenticate."""
-        held = self.authorize(call, "", *charge)
+        held = self.authorize(call, "", card, cents)
         if isinstance(held, Refused):
             return held
         if held.status not in AUTHORIZED:
@@ -64,22 +64,22 @@ class Cards(Service):
 
     commit_hold = None  # a later flow captures the money
 
-    def rollback_hold(self, call: Call, charge: tuple[str, int], result: Payment | None) -> None:
-        for reference in [result.reference] if result else self.find(call, "", *charge):
+    def rollback_hold(self, call: Call, card: str, cents: int, result: Payment | None) -> None:
+        for reference in [result.reference] if result else self.find(call, "", card, cents):
             self.cancel(reference)
 
     def prepare_secure_hold(
-        self, call: Call, charge: tuple[str, str, int]
+        self, call: Call, order: str, card: str, cents: int
     ) -> Authorization | Refused:
         """Begin an authorization that may need 3-D Secure; see `hold_with_3ds`."""
-        return self.authorize(call, *charge)
+        return self.authorize(call, order, card, cents)
 
     commit_secure_hold = None
 
     def rollback_secure_hold(
-        self, call: Call, charge: tuple[str, str, int], result: Authorization | None
+        self, call: Call, order: str, card: str, cents: int, result: Authorization | None
     ) -> None:
-        for reference in [result.reference] if result else self.find(call, *charge):
+        for reference in [result.reference] if result else self.find(call, order, card, cents):
             self.cancel(reference)
 
     def query_status(self, call: Call, reference: str) -> str:
@@ -230,7 +230,7 @@ async def hold_with_3ds(tx: Tx, cards: Cards, order: str, card: str, cents: int)
 
     The flow must list `payment_changed` among its events.
     """
-    held = await tx.step(cards.prepare_secure_hold, (order, card, cents))
+    held = await tx.step(cards.prepare_secure_hold, order, card, cents)
     status = held.status
     closes = tx.now + timedelta(minutes=30)
     while status in UNDECIDED and tx.now < closes:

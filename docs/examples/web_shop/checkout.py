@@ -47,8 +47,7 @@ class Shipping(WebService):
         shipment = {"reference": order.reference, "country": order.country}
         return int(web.post("/shipments", json=shipment).json()["id"])
 
-    def transact_pack(self, web: Web, request: tuple[int, Order]) -> None:
-        shipment, order = request
+    def transact_pack(self, web: Web, shipment: int, order: Order) -> None:
         web.post(["shipments", shipment, "parcels"], json={"sku": order.sku, "count": order.count})
 
 
@@ -58,7 +57,7 @@ class Notifications(Service):
     def perform_confirm(self, state: State, order: Order) -> None:
         state[order.reference] = f"{order.count} of {order.sku} are on their way"
 
-    def query_sent(self, state: State, _request: None) -> list[str]:
+    def query_sent(self, state: State) -> list[str]:
         return list(state)
 
 
@@ -85,7 +84,7 @@ async def checkout(tx: Tx, order: Order) -> int:
     charge = Charge(reference=order.reference, owner=order.customer, amount=price)
     await tx.step(payment.transact_charge, charge)
     shipment = await tx.step(shipping.transact_book, order)
-    await tx.step(shipping.transact_pack, (shipment, order))
+    await tx.step(shipping.transact_pack, shipment, order)
     tx.after_commit(notifications.perform_confirm, order)
     return shipment
 

@@ -25,8 +25,8 @@ def an_order(n: int) -> OrderId:
 @Flow.define(services=[store, cards, mail], example=a_purchase)
 async def place(tx: Tx, purchase: Purchase) -> None:
     cents = await tx.step(store.query_price, purchase.sku)
-    payment = await tx.step(cards.prepare_hold, (purchase.card, cents))
-    await tx.step(store.transact_reserve, (purchase, payment))
+    payment = await tx.step(cards.prepare_hold, purchase.card, cents)
+    await tx.step(store.transact_reserve, purchase, payment)
     tx.after_commit(mail.perform_confirm, purchase)
     lapses = tx.now + timedelta(days=4)
     tx.start(expire, OrderId(id=purchase.id), key=f"expire/{purchase.id}", at=lapses)

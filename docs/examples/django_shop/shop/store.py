@@ -23,8 +23,7 @@ class Store(DjangoService):
         product = Product.objects.filter(sku=sku).first()
         return product.cents if product else Refused("NO_PRODUCT")
 
-    def transact_reserve(self, db: Connection, sale: tuple[Purchase, Payment]) -> Refused | None:
-        purchase, paid = sale
+    def transact_reserve(self, db: Connection, purchase: Purchase, paid: Payment) -> Refused | None:
         product = Product.objects.select_for_update().get(sku=purchase.sku)
         if Order.objects.filter(id=purchase.id).exists():
             return Refused("ID_TAKEN")

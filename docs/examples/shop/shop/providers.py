@@ -40,8 +40,7 @@ class Provider(Service):
 class Cards(Provider):
     name = "cards"
 
-    async def prepare_hold(self, call: Call, charge: tuple[str, int]) -> Payment | Refused:
-        card, cents = charge
+    async def prepare_hold(self, call: Call, card: str, cents: int) -> Payment | Refused:
         ok = await self.post(
             call, "/holds", DECLINED, reference=call.reference, card=card, cents=cents
         )
@@ -50,7 +49,7 @@ class Cards(Provider):
     commit_hold = None  # a later flow captures the money
 
     async def rollback_hold(
-        self, call: Call, charge: tuple[str, int], result: Payment | None
+        self, call: Call, card: str, cents: int, result: Payment | None
     ) -> None:
         await self.post(call, "/voids", LAPSED, NOT_FOUND, reference=call.reference)
 

@@ -23,8 +23,7 @@ class Store(DatabaseService):
         product = db.get(Product, sku)
         return product.cents if product else Refused("NO_PRODUCT")
 
-    def transact_reserve(self, db: Session, sale: tuple[Purchase, Payment]) -> Refused | None:
-        purchase, paid = sale
+    def transact_reserve(self, db: Session, purchase: Purchase, paid: Payment) -> Refused | None:
         product = db.get_one(Product, purchase.sku, with_for_update=True)
         if db.get(Order, purchase.id):
             return Refused("ID_TAKEN")
