@@ -43,6 +43,7 @@ nav:
           - how-to/own-databases.md
           - how-to/call-a-provider.md
           - how-to/wait-for-approval.md
+          - how-to/subscriptions.md
           - how-to/test.md
       - Flows:
           - how-to/write-a-flow.md

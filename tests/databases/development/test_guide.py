@@ -124,7 +124,7 @@ def follow(page, script, server, tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_the_wallet_on_mysql_needs_only_the_listed_privileges(mysql, tmp_path, monkeypatch):
     async def pay(tx):
-        await tx.step("wallet.debit", ("ann", 60))
+        await tx.step("wallet.debit", "ann", 60)
 
     write_examples(tmp_path)
     (grants,) = blocks("sql", (ROOT / "docs/how-to/mysql.md").read_text())

@@ -62,6 +62,7 @@ RUN_BY = {
     "replicas/operations_story.py": ["CREATE ROLE web"],
     "system/docs/test_production.py": ["[Service]", "ExecReload="],
     "system/docs/test_http_page.py": ["POST / HTTP"],
+    "system/docs/test_subscriptions_guide.py": ["-- accounts.sql", "raytx test subscriptions:app"],
     "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],
     "stored_data/test_manual.py": ["export monday --data orders", "raytx forget", "[desk]"],
     "stored_data/test_redrive.py": ["raytx redrive"],
