@@ -129,7 +129,7 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
                 "connections, for which `raytx doctor` gives the number",
             )
         for text in report.warnings:
-            yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
+            yield warning(f"service {service}: {text}", "see docs/reference/databases.md")
         if old := [vote for vote in votes_in({service: report}) if vote.age_ms >= VOTE_AGE_MS_MAX]:
             more = f", as do {len(old) - 1} more" if old[1:] else ""
             yield problem(

@@ -1,13 +1,15 @@
 """The flows of the guide to flows do what their page says, on a server with default settings."""
 
 import sys
+import textwrap
+from datetime import timedelta
 from importlib import import_module
 
 import pytest
 from psycopg import Connection
 
 from integration.user_programs import run
-from manual import EXAMPLES, write_examples
+from manual import EXAMPLES, ROOT, blocks, write_examples
 from raytx.testing import given
 
 pytestmark = pytest.mark.usefixtures("postgres_installed")
@@ -19,6 +21,26 @@ from raytx import App
 
 flows = [selling.sell, substitutes.pack, kits.pack_kit, checkout.checkout]
 app = App(flows=flows)
+"""
+RESERVING = """
+from datetime import timedelta
+
+from sales import *
+
+
+class Reserving(Sales):
+{handlers}
+
+reserving = Reserving()
+
+
+@Flow.define(services=[reserving])
+async def reserve(tx: Tx, order: Order) -> None:
+    await tx.step(reserving.prepare_reserve, order.sku)
+    await tx.sleep(timedelta(days=1))
+
+
+app = App(flows=[reserve])
 """
 
 
@@ -98,6 +120,15 @@ def test_the_card_is_tried_three_times_unless_it_is_declined(
     assert (ended.value(), ended.captured("cards")) == (paid_by, captured)
     assert ("spend" in ended.steps()) is (paid_by != "card")
     assert unused == []
+
+
+def test_the_direct_step_of_the_guide_to_databases_reserves_through_a_wait(folder, scenario):
+    (handlers,) = blocks("py", (ROOT / "docs/how-to/own-databases.md").read_text())
+    source = RESERVING.format(handlers=textwrap.indent(handlers, "    "))
+    (folder / "reserving.py").write_text(source)
+    order = scenario("reserving").submitted("reserve", LAMP, key="o1")
+    assert stock(order.lasting(timedelta(hours=1)).expect("WAITING"))["lamp"] == 1
+    assert stock(order.cancelled("o1", after=timedelta(hours=1)).expect("ABORTED")) == STOCK
 
 
 def test_the_scenario_of_the_page_passes(folder):

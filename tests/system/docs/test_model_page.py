@@ -1,4 +1,4 @@
-"""The flow and the handlers of the page about the model form an app that does what the page says."""
+"""The code of the page about the model forms an app that does what the page says."""
 
 import textwrap
 
