@@ -1,5 +1,8 @@
 """The app of the guide to subscriptions does what its page says, and passes `raytx test`."""
 
+import subprocess
+import sys
+
 import pytest
 
 from integration.user_programs import run
@@ -34,4 +37,7 @@ def test_the_scenarios_pass(folder):
 def test_the_app_passes_a_strict_test(folder):
     command, _, verdict = block_with("raytx test subscriptions:app").splitlines()
     words = [*command.split()[2:], "--seconds", "10", "--workers", "1"]
-    assert run(folder, "-m", "raytx.cli.main", *words)[-1] == verdict
+    program = [sys.executable, "-m", "raytx.cli.main", *words]
+    ended = subprocess.run(program, cwd=folder, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert ended.stderr.splitlines()[-1] == verdict
