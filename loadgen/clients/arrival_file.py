@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from array import array
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -30,6 +31,7 @@ _UNITS = {
     },
 }
 _TIMES = frozenset({"time", "times", "timestamp", "ts", "t", "at", "date", "datetime", *_UNITS})
+_NUMERIC = re.compile(r" *\d[\d.,\s]*([eE]\+?\d+)? *")
 
 
 class Recorded(NamedTuple):
@@ -170,7 +172,7 @@ def _count(numbers: Numbers, text: str) -> int:
 
 def _notes(found: Recorded, others: Sequence[tuple[str, str]]) -> Iterator[str]:
     """Yield warnings about the `others`, which are the name and first cell of each other column."""
-    numeric = [name for name, cell in others if name and cell.strip().isdecimal()]
+    numeric = [name for name, cell in others if name and _NUMERIC.fullmatch(cell)]
     if found.single and numeric:
         yield (
             "each row is read as one arrival, not as the number in "

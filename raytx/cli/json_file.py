@@ -57,8 +57,9 @@ def read_documents(stream: IO[bytes]) -> Iterator[Document]:
     except UnicodeError:
         raise invalid_json(splitter.line, "it is not valid UTF-8: save the file as UTF-8") from None
     finally:
-        # The caller reads the stream again.
-        text.detach()
+        # The wrapper would close the stream, which the caller may read again.
+        if not stream.closed:
+            text.detach()
 
 
 class _Splitter:

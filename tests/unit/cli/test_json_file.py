@@ -147,3 +147,10 @@ def test_a_long_file_takes_no_more_memory_than_a_short_one(begin, between, end):
             tracemalloc.stop()
 
     assert peak_bytes(1_000) < 2 * peak_bytes(50)
+
+
+def test_the_stream_may_be_closed_before_all_objects_are_read():
+    with io.BytesIO(b'{"a": 1}\n{}') as stream:
+        documents = read_documents(stream)
+        assert next(documents).value == {"a": 1}
+    documents.close()

@@ -239,7 +239,7 @@ def test_an_ambiguous_format_is_refused_until_an_option_settles_it(
 
 
 def test_numeric_columns_that_are_not_used_as_counts_are_reported(tmp_path):
-    found = read_arrivals(save(tmp_path, "time,Bestellungen,path\n0,5,/\n1,7,/\n"))
+    found = read_arrivals(save(tmp_path, "time,Bestellungen,path\n0,5.0,/\n1,7,/\n"))
     assert len(seconds(found)) == 2
     assert len(found.notes) == 1
     assert "--column count=Bestellungen" in found.notes[0]
