@@ -5,6 +5,7 @@ import json
 import os
 import sys
 import sysconfig
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib.util import resolve_name
@@ -13,6 +14,8 @@ from urllib.parse import quote, unquote_to_bytes
 
 from raytx.orchestrator.app_code.write_guard import guard
 
+# When this process imported raytx. A file that is newer may differ from its code in memory.
+IMPORTED_NS = time.time_ns()
 # The subfolder of the data directory that holds the copies of the code.
 CODE_FOLDER = "code"
 # The manifest that lists the files of a deployment's code copy, stored at its top level.
