@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import importlib
 import os
 import resource
 import shutil
@@ -34,7 +33,6 @@ from raytx.orchestrator.storage.sqlite.file_system import (
 from raytx.orchestrator.storage.system import processor_count, require_ray_support, sync_file
 from raytx.orchestrator.values.shell_words import shell_word
 
-PYTHON_MIN = (3, 11)
 # The versions that pyproject.toml allows.
 RAY_MIN = (2, 52)
 RAY_BELOW = (2, 62)
@@ -88,12 +86,6 @@ def examine(
             yield Diagnosis(name, Health.BAD, str(error), "check that this user has read access")
 
 
-def python(machine: Machine) -> Diagnosis:
-    health = Health.OK if machine.python() >= PYTHON_MIN else Health.BAD
-    do = f"use Python {_dotted(PYTHON_MIN)} or newer"
-    return graded("python", health, _dotted(machine.python()), do)
-
-
 def ray(machine: Machine) -> Diagnosis:
     found = machine.package("ray")
     if found and RAY_MIN <= tuple(map(int, found.split(".")[:2])) < RAY_BELOW:
@@ -106,15 +98,6 @@ def sqlite(machine: Machine) -> Diagnosis:
     health = Health.OK if machine.sqlite() >= SQLITE_MIN else Health.BAD
     do = f"use a Python whose SQLite is {_dotted(SQLITE_MIN)} or newer"
     return graded("sqlite", health, _dotted(machine.sqlite()), do)
-
-
-def msgspec(machine: Machine) -> Diagnosis:
-    """Check the compiled codec, which is missing if the wheel was built for another platform."""
-    return _imported(machine, "msgspec", "msgspec._core")
-
-
-def uvloop(machine: Machine) -> Diagnosis:
-    return _imported(machine, "uvloop", "uvloop.loop")
 
 
 def file_system(machine: Machine) -> Diagnosis:
@@ -301,11 +284,8 @@ def starts_ray(machine: Machine) -> Diagnosis:
 
 
 CHECKS: tuple[Callable[[Machine], Diagnosis], ...] = (
-    python,
     ray,
     sqlite,
-    msgspec,
-    uvloop,
     permissions,
     file_system,
     room,
@@ -325,13 +305,6 @@ OF_RAY = frozenset({ray, memory, processors, dashboard, sockets, authentication}
 SLOW: tuple[Callable[[Machine], Diagnosis], ...] = (starts_ray,)
 
 
-def _imported(machine: Machine, package: str, module: str) -> Diagnosis:
-    if problem := machine.imports(module):
-        do = f"pip install --force-reinstall {package}, to get a wheel for this platform"
-        return Diagnosis(package, Health.BAD, problem, do)
-    return Diagnosis(package, Health.OK, f"{machine.package(package)}, compiled")
-
-
 def _grade(value: int, bad_below: int, warn_below: int) -> Health:
     if value < bad_below:
         return Health.BAD
@@ -349,22 +322,11 @@ class Machine:
         self.data = data.expanduser().absolute()
         self._watch_s = watch_s
 
-    def python(self) -> tuple[int, int, int]:
-        return sys.version_info[:3]
-
     def package(self, name: str) -> str:
         try:
             return version(name)
         except PackageNotFoundError:
             return ""
-
-    def imports(self, module: str) -> str:
-        """Return the reason why a module cannot be imported, or "" if the import works."""
-        try:
-            importlib.import_module(module)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is the answer
-            return f"{type(error).__name__}: {error}"
-        return ""
 
     def sqlite(self) -> tuple[int, ...]:
         return SQLITE_VERSION

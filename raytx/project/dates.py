@@ -1,8 +1,9 @@
 """The text of `raytx test --now`, and of the project's `test_now`."""
 
-from contextlib import suppress
 from datetime import UTC, datetime, time
 from typing import Final
+
+from raytx.orchestrator.values.time_forms import read_iso
 
 TODAY: Final = "today"
 _YEARS: Final = range(1971, 3000)
@@ -16,11 +17,10 @@ def parse_now(text: str) -> datetime | None:
     """Return None if the text is invalid. A date means its midnight, and the default is UTC."""
     if text == TODAY:
         return datetime.combine(datetime.now(UTC), time(), UTC)
-    with suppress(ValueError):
-        found = datetime.fromisoformat(text)
-        if found.year in _YEARS:
-            return found.replace(tzinfo=found.tzinfo or UTC, microsecond=0).astimezone(UTC)
-    return None
+    found = read_iso(text)
+    if found is None or found.year not in _YEARS:
+        return None
+    return found.replace(tzinfo=found.tzinfo or UTC, microsecond=0).astimezone(UTC)
 
 
 def format_now(now: datetime) -> str:

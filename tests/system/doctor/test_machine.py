@@ -16,11 +16,8 @@ from raytx.doctor.machine import FSYNCS, Machine
 
 def test_the_properties_of_this_machine_can_be_read(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "data", watch_s=0.001)
-    assert machine.python() >= (3, 11, 0)
     assert machine.package("msgspec")
     assert not machine.package("no-such-package")
-    assert machine.imports("msgspec._core") == ""
-    assert machine.imports("no_such_module").startswith("ModuleNotFoundError")
     assert machine.file_system()
     assert machine.free_bytes() > 0
     assert len(machine.fsync_ms()) == FSYNCS

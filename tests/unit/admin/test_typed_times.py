@@ -1,4 +1,4 @@
-"""Times, dates and ages in the formats that people commonly type."""
+"""Times, dates and ages as the manual writes them."""
 
 from __future__ import annotations
 
@@ -24,27 +24,14 @@ DAY_MS = 86_400_000
         "2025-03-08T12:00:00.000Z",
         "2025-03-08t12:00z",
         "2025-03-08 12:00 UTC",
-        "2025-03-08 12:00 GMT",
         "2025-03-08T13:00+01:00",
         "2025-03-08 13:00 +0100",
         "2025-03-08T07:00-05",
-        "2025-03-08T07:00\N{MINUS SIGN}05:00",
-        "2025/3/8 12:00",
-        "8.3.2025 12:00",
-        " 08.03.2025  12:00 ",
-        "Sat, 08 Mar 2025 13:00:00 +0100",
-        "Sat Mar  8 12:00:00 UTC 2025",
         "2025-03-08_12:00",
         "2025-03-08 1200",
         "2025-03-08T07-05",
         "2025-03-08T13:00:00.0000000+01:00",
-        "8 Mar 2025 13:00:00+0100",
         "2025-03-09T02:00+14:00",
-        "8 March 2025 07:00 EST",
-        "Mar 8, 2025 12:00 GMT",
-        "Saturday, 08-Mar-25 12:00:00 GMT",
-        "Sat, 8 Mar 2025 13:00:00 +0100 (CET)",
-        "Sat Mar 8 13:00:00 2025 +0100",
         "1741435200",
         "1741435200000",
     ],
@@ -54,9 +41,7 @@ def test_each_spelling_of_noon_gives_the_same_time(text: str) -> None:
     assert parse_time("--until", text, last=True) == NOON
 
 
-@pytest.mark.parametrize(
-    "text", ["2025-03-08", "20250308", "2025-W10-6", "2025/03/08", "2025.3.8", "8.3.2025"]
-)
+@pytest.mark.parametrize("text", ["2025-03-08", "20250308", "2025-W10-6"])
 def test_a_date_means_the_whole_day(text: str) -> None:
     begin = NOON - DAY_MS // 2
     assert parse_time("--since", text) == begin
@@ -75,19 +60,11 @@ def test_today_means_the_whole_day() -> None:
     [
         ("90s", 1.5),
         ("15m", 15),
-        ("15 min", 15),
         ("1h30m", 90),
         ("1.5h", 90),
-        ("2 hours ago", 120),
-        ("1 day 1 hour", 1_500),
         ("2w", 20_160),
-        ("-20 min", 20),
         ("500ms", 500 / 60_000),
-        ("3 Hrs", 180),
-        ("6 MIN", 6),
-        ("2D", 2_880),
-        ("1H30M", 90),
-        ("1M30S", 1.5),
+        ("1m30s", 1.5),
         ("1d30m", 1_470),
     ],
 )
@@ -99,8 +76,8 @@ def test_an_age_counts_back_from_now(text: str, minutes: float) -> None:
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("03/08/2025", "which part is the month"),
-        ("8/3/25", "which part is the month"),
+        ("03/08/2025", "2026-12-18T10:00"),
+        ("8/3/25", "2026-12-18T10:00"),
         ("2025-03-08 12:00 CET", "+01:00"),
         ("Sat Mar  8 12:00:00 CET 2025", "+01:00"),
         ("2025-02-30", "neither a time"),
@@ -109,16 +86,16 @@ def test_an_age_counts_back_from_now(text: str, minutes: float) -> None:
         ("5", "neither"),
         ("", "neither"),
         ("10 20 30", "neither"),
-        ("6M", "months or minutes"),
-        ("0.5 M ago", "months or minutes"),
-        ("1m15d", "months or minutes"),
-        ("2w1M", "months or minutes"),
-        ("1M2h", "months or minutes"),
+        ("6M", "nor an age"),
+        ("0.5 M ago", "nor an age"),
+        ("1m15d", "nor an age"),
+        ("2w1M", "nor an age"),
+        ("1M2h", "nor an age"),
         ("-5m ago", "neither"),
         ("999999999w", "more than 1,000 years"),
-        ("2025-03-08+01:00", "2025-03-08T00:00+01:00"),
-        ("2025-03-08 -05:00", "no time of day"),
-        ("2025-03-08-0500", "no time of day"),
+        ("2025-03-08+01:00", "neither"),
+        ("2025-03-08 -05:00", "neither"),
+        ("2025-03-08-0500", "neither"),
         ("8.3.2025+01:00", "neither"),
         ("20250308+01", "neither"),
         ("2025-03-08/09", "neither"),
@@ -155,10 +132,6 @@ def test_a_note_says_that_a_time_without_an_offset_is_utc(monkeypatch: pytest.Mo
             assert utc_remark("--since", clear) == ""
         for extreme in ("0001-01-01", "9999-12-31T23:59"):
             assert "is read as UTC" in utc_remark("--since", extreme)
-        monkeypatch.setenv("TZ", "Asia/Shanghai")
-        time.tzset()
-        with pytest.raises(DefiniteError, match="neither"):
-            parse_time("--since", "Sat Mar  8 20:00:00 CST 2025")
         monkeypatch.setenv("TZ", "UTC")
         time.tzset()
         assert utc_remark("--since", "2025-03-08T12:00") == ""

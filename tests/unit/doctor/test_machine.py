@@ -24,9 +24,7 @@ class Clock(NamedTuple):
 
 NO_ERROR = ""
 GOOD: dict[str, Any] = {
-    "python": (3, 11, 9),
     "package": "2.60.1",
-    "imports": NO_ERROR,
     "sqlite": (3, 40, 1),
     "file_system": "ext4",
     "free_bytes": 50 << 30,
@@ -70,13 +68,10 @@ class FakeMachine:
 
 
 CASES: list[tuple[Any, dict[str, Any], Health, str]] = [
-    (preflight.python, {"python": (3, 10, 12)}, Health.BAD, "3.10.12"),
     (preflight.ray, {"package": "2.51.2"}, Health.BAD, "2.51.2"),
     (preflight.ray, {"package": "2.62.0"}, Health.BAD, "2.62.0"),
     (preflight.ray, {"package": ""}, Health.BAD, "not installed"),
     (preflight.sqlite, {"sqlite": (3, 31, 1)}, Health.BAD, "3.31.1"),
-    (preflight.msgspec, {"imports": "ModuleNotFoundError: _core"}, Health.BAD, "_core"),
-    (preflight.uvloop, {"imports": "ModuleNotFoundError: loop"}, Health.BAD, "loop"),
     (preflight.permissions, {"is_directory": False}, Health.BAD, "is a file"),
     (preflight.permissions, {"not_mine": ["/srv/orders/log"]}, Health.BAD, "another user's"),
     (
