@@ -11,10 +11,6 @@ from raytx.orchestrator.retry import PROVIDER_IS_DOWN, PROVIDER_REPLAYS
 
 # A step whose handler keeps raising ends with E_SERVICE_UNAVAILABLE, like one that gets no answer.
 _LAST_RAISED: Final = re.compile(rf"; last: {ErrorCode.SERVICE_ERROR}: (_?[A-Z]\w*)(?::| \(|$)")
-# A lost connection, or a web app's status.
-_LAST_UNAVAILABLE: Final = re.compile(
-    rf"failed at (\w+)[^;]*; last: ({ErrorCode.UNAVAILABLE}|\w+: [A-Z]+ \S+ answered (429|5))"
-)
 # The words that introduce an exception, and then the result of `describe_failure`.
 _EXCEPTION: Final = re.compile(
     r"(?:^|raised |E_SERVICE_ERROR: |failed at \w+: )(?!E_)(?P<text>(?P<type>_?[A-Z]\w*)(?:: .*?)?)"
@@ -55,12 +51,6 @@ def cause_in(message: str) -> tuple[object, ...]:
 def last_raised_in(message: str) -> str:
     """Return the type of the exception that a step's last attempt has raised, or ""."""
     found = _LAST_RAISED.search(message)
-    return found[1] if found else ""
-
-
-def unavailable_service_in(message: str) -> str:
-    """Return the service that was unavailable at a step's last attempt, or ""."""
-    found = _LAST_UNAVAILABLE.search(message)
     return found[1] if found else ""
 
 

@@ -184,11 +184,11 @@ def test_the_check_of_the_set_up_finds_an_old_middleware_beforehand(rig, mode):
     rig.site.faults += [without_knows] * 2
     name = "east.old_middleware"
     rules = mode.rules(name)
-    mistakes = [": ".join(one) for one in setup_check.mistakes_of(rig.east, rules)]
+    mistakes = [str(one) for one in setup_check.mistakes_of(rig.east, rules)]
     assert len(mistakes) == (mode is HazardMode.REFUSED)
     for mistake in mistakes:
         check_refusal(name, mistake)
-    check_no_warning(name, [": ".join(one) for one in setup_check.warnings_of(rig.east, rules)])
+    check_no_warning(name, [str(one) for one in setup_check.warnings_of(rig.east, rules)])
 
 
 def test_no_probe_asks_the_middleware_to_refuse_what_the_app_allows(rig):

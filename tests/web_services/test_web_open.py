@@ -363,7 +363,7 @@ def test_a_missing_extra_is_named_before_anything_runs(rig, monkeypatch, package
     if package == "raytx-web":
         monkeypatch.setattr(open_transaction, "_cipher", lambda: None)
     assert f"'{package}[stays-open]'" in rig.call(lambda web: add(web, 1)).message
-    assert f"'{package}[stays-open]'" in setup_check.mistakes_of(rig.east)[0].remedy
+    assert f"'{package}[stays-open]'" in setup_check.mistakes_of(rig.east)[0].found
     assert rig.site.requests == []
 
 

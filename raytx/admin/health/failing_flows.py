@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
-from raytx.admin.message_details import unavailable_service_in
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.statuses import ActorStatus, RecentDecision
 
@@ -35,17 +34,18 @@ class FailingFlow(NamedTuple):
     began_ms: int = 0
     # The service that caused its abort, if that is known.
     service: str = ""
+    # Whether that abort was caused by an outage, and not by a bug.
+    is_outage: bool = False
 
     @property
     def unavailable_service(self) -> str:
-        return unavailable_service_in(self.message)
+        is_unavailable = self.is_outage and self.codes[0] == ErrorCode.SERVICE_UNAVAILABLE
+        return self.service if is_unavailable else ""
 
     def is_explained_by_restart(self, restarted_ms: int) -> bool:
         """Whether the transactions ran out of time, and the latest was open during a restart."""
-        is_outage = abort_kind(self.codes[0], self.message) is AbortKind.OUTAGE
-        return (
-            is_outage and _OUT_OF_TIME.issuperset(self.codes) and 0 < self.began_ms < restarted_ms
-        )
+        is_out_of_time = self.is_outage and _OUT_OF_TIME.issuperset(self.codes)
+        return is_out_of_time and 0 < self.began_ms < restarted_ms
 
 
 def failing_flows(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[FailingFlow]:
@@ -63,7 +63,10 @@ def failing_flows(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[Fail
         if len(failed) > FAILED_SHARE_MAX * len(decisions):
             codes = [code for code, _ in Counter(one.code for one in failed).most_common()]
             latest = next(one for one in reversed(failed) if one.code == codes[0])
-            yield FailingFlow(flow, len(failed), len(decisions), codes, latest.transaction)
+            is_outage = abort_kind(latest.code) is AbortKind.OUTAGE
+            yield FailingFlow(
+                flow, len(failed), len(decisions), codes, latest.transaction, is_outage=is_outage
+            )
 
 
 def _is_technical(code: str) -> bool:

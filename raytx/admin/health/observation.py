@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from raytx.admin.deployed import open_log
 from raytx.admin.health.abort_jumps import AbortJump, abort_jumps
+from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.failing_flows import FailingFlow, failing_flows
 from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
@@ -28,6 +29,7 @@ from raytx.orchestrator.storage.place import (
 from raytx.orchestrator.storage.processes import is_alive, is_local
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, Backlog
+from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.log_messages import Pause, Pin
 from raytx.orchestrator.wire.records import StoredTransaction
@@ -93,12 +95,7 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
             pauses = log.pauses()
             reports = filter(None, (actor.held_refusals for actor in actors))
             holders = list(filter(None, (log.stored(report.holder) for report in reports)))
-            flows = [
-                flow._replace(message=found.message, began_ms=found.began_ms, service=found.service)
-                if (found := log.lookup(flow.example))
-                else flow
-                for flow in failing_flows(actors, now_ms)
-            ]
+            flows = [_with_example(flow, log) for flow in failing_flows(actors, now_ms)]
             jumps = list(abort_jumps(log, releases, now_ms))
         losses = place.losses()
         deploying = reload_in_progress(place, record)
@@ -191,3 +188,16 @@ def _chosen(flows: dict[str, FlowShape], pins: Iterable[Pin]) -> dict[str, FlowS
     pinned = {f"{pin.saga} {pin.version}" for pin in pins}
     preferred_last = sorted(flows, key=lambda key: (key in pinned, int(key.rpartition(" ")[2])))
     return {key.rpartition(" ")[0]: flows[key] for key in preferred_last}
+
+
+def _with_example(flow: FailingFlow, log: LogReader) -> FailingFlow:
+    """Add what the log knows about the transaction that serves as the example."""
+    found = log.lookup(flow.example)
+    if found is None:
+        return flow
+    return flow._replace(
+        message=found.message,
+        began_ms=found.began_ms,
+        service=found.service,
+        is_outage=abort_kind(found.code, found.message) is AbortKind.OUTAGE,
+    )

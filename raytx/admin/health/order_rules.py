@@ -156,13 +156,10 @@ def aborting(observed: Observed) -> Iterator[Advice]:
     restarted_ms = max((observed.now_ms - age for age in ages_ms if age is not None), default=0)
     for flow in observed.failing_flows:
         cause = f"If this began with a deploy, {_way_back(observed)}"
-        is_outage = abort_kind(flow.codes[0], flow.message) is AbortKind.OUTAGE
         if flow.is_explained_by_restart(restarted_ms):
             cause = "It ran out of time during a crash or restart; such orders need a new key"
         elif service := flow.unavailable_service:
-            cause = (
-                f"Check the system behind {service}, and its address; such orders need a new key"
-            )
+            cause = f"Check {service} and the system behind it; such orders need a new key"
         example = f" ({clipped(redact(flow.message), MESSAGE_CHARS_SHOWN)})" if flow.message else ""
         yield warning(
             f"{flow.failed:,} of {plural(flow.decided, 'recent transaction')} of {flow.flow} "
@@ -174,7 +171,7 @@ def aborting(observed: Observed) -> Iterator[Advice]:
             depends_on=[
                 aborts_part(flow.flow, flow.codes[0]),
                 service_part(flow.service),
-                *([*delays(observed), locks_part(flow.service)] if is_outage else ()),
+                *([*delays(observed), locks_part(flow.service)] if flow.is_outage else ()),
             ],
         )
 

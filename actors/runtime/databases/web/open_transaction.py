@@ -31,20 +31,21 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebReason,
     WebReply,
 )
-from raytx.actors.runtime.databases.web.outcomes import failure
+from raytx.actors.runtime.databases.web.outcomes import UPGRADE_MIDDLEWARE, Mistake, failure
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.extras import install_extra
 from raytx.orchestrator.rpc.http_connections import Signer
 
-BUFFERED: Final = (
-    "a proxy buffers the app's response, which `stays_open` needs as a stream: turn buffering off "
-    "for /_raytx/, or add `proxy_pass_header X-Accel-Buffering` to an inner nginx"
+BUFFERED: Final = Mistake(
+    "a proxy buffers the app's response, which `stays_open` needs as a stream",
+    "turn buffering off for /_raytx/, or add `proxy_pass_header X-Accel-Buffering` to an inner "
+    "nginx",
 )
-NO_WORKER: Final = (
-    "the app has no free worker: give it more workers or threads, or lower connections_max"
+NO_WORKER: Final = Mistake(
+    "the app has no free worker", "give it more workers or threads, or lower connections_max"
 )
-OLD_MIDDLEWARE: Final = (
-    "the app's middleware does not support `stays_open`: use the current raytx-web on every replica"
+OLD_MIDDLEWARE: Final = Mistake(
+    "the app's middleware does not support `stays_open`", UPGRADE_MIDDLEWARE
 )
 # Proxies cut a response that has been silent for some time, which is rarely less than 10 s.
 HEARTBEAT_MS: Final = 4_000
@@ -143,10 +144,10 @@ def new_open(timeout_ms: int) -> Open:
 
 def cause_of_silence(
     connection: DatabaseConnection, first: WebEnvelope, error: EndpointError
-) -> str:
+) -> Mistake | None:
     """Explain a timeout if the database shows its cause. `connection` still holds the claim."""
     if not (isinstance(error, SilenceError) or error.status == HTTPStatus.GATEWAY_TIMEOUT):
-        return ""
+        return None
     high_bits, low_bits = divmod(first.claim, 2**32)
     if connection.rows(_WAITERS.format(high_bits, low_bits)):
         return BUFFERED
@@ -154,7 +155,7 @@ def cause_of_silence(
         "SELECT 1 FROM pg_stat_activity "
         f"WHERE application_name = {literal(first.session)} AND pid <> pg_backend_pid()"
     )
-    return "" if is_running else NO_WORKER
+    return None if is_running else NO_WORKER
 
 
 def _cipher() -> Any:

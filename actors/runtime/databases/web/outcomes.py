@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raytx.actors.runtime.databases.postgres.errors import NO_SLOT
 from raytx.actors.runtime.databases.protocol.jobs import (
@@ -44,6 +44,22 @@ _CODES: Final[Mapping[str | None, str]] = {
     WebReason.MALFORMED: ErrorCode.INVALID_INPUT,
 }
 _UNCLAIMED: Final = "the app does not see raytx's lock: check that both use the same database"
+UPGRADE_MIDDLEWARE: Final = "use the current raytx-web on every replica"
+
+
+class Mistake(NamedTuple):
+    """A mistake in the set-up of a web service, and its remedy."""
+
+    found: str
+    remedy: str = ""
+
+    @classmethod
+    def reported(cls, text: str) -> "Mistake":
+        """Pass on the middleware's own words, which include any remedy."""
+        return cls(clipped(redact(text)))
+
+    def __str__(self) -> str:
+        return f"{self.found}: {self.remedy}" if self.remedy else self.found
 
 
 def refusal_code(status: int, refusals: Mapping[Any, str]) -> str:

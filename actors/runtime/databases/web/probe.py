@@ -21,6 +21,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebRequest,
     options_of,
 )
+from raytx.actors.runtime.databases.web.outcomes import Mistake
 from raytx.actors.runtime.databases.web.session import CLAIM_BITS
 from raytx.hazards.rules import DEFAULT_RULES, HazardRules
 
@@ -96,7 +97,7 @@ class Probe:
         self.endpoint = WebEndpoint(own.base_url, own.signer, timeout_ms, own.tls)
         own.close()
 
-    def occupy_workers(self, count: int) -> tuple[int, str]:
+    def occupy_workers(self, count: int) -> tuple[int, Mistake | None]:
         """Keep transactions open for a moment. Return how many could, and why no more could."""
         own = self.endpoint
         with ExitStack() as stack:
@@ -112,12 +113,12 @@ class Probe:
                 try:
                     reply = next(stack.enter_context(closing(quick.replies(first))))
                 except EndpointError as error:
-                    return number, open_transaction.cause_of_silence(
-                        self.connection, first, error
-                    ) or str(error)
+                    cause = open_transaction.cause_of_silence(self.connection, first, error)
+                    return number, cause or Mistake.reported(str(error))
                 if reply.outcome is not WebOutcome.OPEN:
-                    return number, reply.message if reply.claim else open_transaction.OLD_MIDDLEWARE
-        return count, ""
+                    refusal = Mistake.reported(reply.message)
+                    return number, refusal if reply.claim else open_transaction.OLD_MIDDLEWARE
+        return count, None
 
     def roll_back(self) -> int:
         """Roll back the transactions that were prepared under raytx's role, and count them."""

@@ -24,7 +24,7 @@ from raytx.actors.runtime.databases.postgres.connection import (
     literal,
 )
 from raytx.actors.runtime.databases.protocol.jobs import (
-    Began,
+    BeginResult,
     ExecutionId,
     Receipt,
     Run,
@@ -113,7 +113,7 @@ class WebSession(LaneSession):
         self._is_pooled = connection.is_pooled
         self._stays_open = service.stays_open is True
         self._sending = threading.Lock()
-        self._vote = EarlyVote(service.name, OLD_MIDDLEWARE if self._stays_open else "")
+        self._vote = EarlyVote(service.name, str(OLD_MIDDLEWARE) if self._stays_open else "")
         # This stays set until its first write is undone or sealed, even if the app has lost it.
         self._open: OpenWebTransaction | None = None
         # With `stays_open`, the cookies after each of the execution's steps, by position.
@@ -123,7 +123,7 @@ class WebSession(LaneSession):
         self._owner: list[str] = []
         self._ticket = 0
         self._timeouts = Timeouts(0, 0)
-        self._began = Began(None, 0)
+        self._began = BeginResult(None, 0)
         # What has ended the running step, whether or not its handler has caught it.
         self._error: Exception | None = None
         # Whether one of the step's calls has written before it failed.
@@ -131,13 +131,13 @@ class WebSession(LaneSession):
         # The refusal of a POST that has not used the database, until a later call does use it.
         self._unused = ""
 
-    def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> Began:
+    def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> BeginResult:
         if not self._is_pooled:
             self.connection.renew_plans()
         self._ticket = ticket
         self._timeouts = timeouts
         self._cookies = {}
-        self._began = Began(*self.connection.look_up(identity))
+        self._began = BeginResult(*self.connection.look_up(identity))
         return self._began
 
     def read(self, _timeouts: Timeouts, _query: Callable[..., T], *_arguments: Any) -> NoReturn:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import psycopg
@@ -22,6 +22,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebReply,
     WrongSecretError,
 )
+from raytx.actors.runtime.databases.web.outcomes import Mistake
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.web_hazards import NO_REDIRECTS, old_middleware
 from raytx.hazards.rules import (
@@ -33,9 +34,7 @@ from raytx.hazards.rules import (
     is_refusal,
 )
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe
-from raytx.orchestrator.values.redaction import redact
 
 _NO_PRIVILEGE = "42501"
 _NO_TABLE = "42P01"
@@ -50,11 +49,6 @@ WHERE datname = current_database() AND NOT pg_has_role(usesysid, current_user, '
 
 # A middleware that refuses a hazard does not say whether it uses raytx's database.
 _ALLOWS_ALL: Final = HazardRules.of(list(Hazard))
-
-
-class Mistake(NamedTuple):
-    found: str
-    remedy: str
 
 
 def mistakes_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistake]:
@@ -83,14 +77,19 @@ def warnings_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistak
         closing(Probe(service, rules)) as probe,
     ):
         reply = probe.send(replace(probe.envelope([]), prepare=None))
-        texts = [text for text in reply.warnings if hazard_in(text) not in rules.allowed]
+        found = [
+            Mistake.reported(text)
+            for text in reply.warnings
+            if hazard_in(text) not in rules.allowed
+        ]
         if rules.refuses(Hazard.OLD_MIDDLEWARE) and not old_middleware(rules, reply):
-            texts += filter(None, [old_middleware(rules, reply, ON_REQUEST)])
+            found += filter(None, [old_middleware(rules, reply, ON_REQUEST)])
         if service.stays_open:
             # One worker must remain for ordinary requests.
             count, problem = probe.occupy_workers(service.connections_max + 1)
-            texts += [f"with {count} open flows, {problem}"] if problem else []
-        return list(map(_mistake, texts))
+            if problem:
+                found.append(problem._replace(found=f"with {count} open flows, {problem.found}"))
+        return found
     return []
 
 
@@ -111,16 +110,12 @@ def reach_problem(service: Any) -> str:
     return ""
 
 
-def _mistake(text: str) -> Mistake:
-    return Mistake(*clipped(redact(text)).partition(": ")[::2])
-
-
 def _of_streams(probe: Probe) -> list[Mistake]:
     try:
         _, problem = probe.occupy_workers(1)
     except StepFailedError as error:
-        problem = str(error)
-    return [_mistake(problem)] if problem else []
+        problem = Mistake(str(error))
+    return [problem] if problem else []
 
 
 def _of_settings(service: Any) -> Iterator[Mistake]:
@@ -173,10 +168,10 @@ def _of_middleware(probe: Probe, prefix: str) -> list[Mistake]:
 def _of_features(rules: HazardRules, envelope: WebEnvelope, reply: WebReply) -> list[Mistake]:
     """Find what the app's rules or the service's attributes would refuse in every request."""
     if rules.refuses(Hazard.OLD_MIDDLEWARE) and (problem := old_middleware(rules, reply)):
-        return [_mistake(rules.refusal(Hazard.OLD_MIDDLEWARE, problem))]
+        return [problem._replace(remedy=rules.refusal(Hazard.OLD_MIDDLEWARE, problem.remedy))]
     if envelope.redirects_succeed and REDIRECTS not in reply.knows:
-        return [_mistake(NO_REDIRECTS)]
-    return [_mistake(reply.message)] if is_refusal(reply.message) else []
+        return [NO_REDIRECTS]
+    return [Mistake.reported(reply.message)] if is_refusal(reply.message) else []
 
 
 def _of_reply(probe: Probe, reply: WebReply, prefix: str) -> list[Mistake]:

@@ -14,14 +14,13 @@ from raytx.actors.runtime.databases.web.envelope import (
     is_success,
     redirect_remedy,
 )
-from raytx.actors.runtime.databases.web.outcomes import misfit
+from raytx.actors.runtime.databases.web.outcomes import UPGRADE_MIDDLEWARE, Mistake, misfit
 from raytx.hazards.rules import OF_MIDDLEWARE, Hazard, HazardRules, hazard_in
 from raytx.lending.app_errors import whole_stack
 from raytx.orchestrator.app_code.user_code import app_line
 
-NO_REDIRECTS: Final = (
-    "the app's middleware does not support `redirects_mean_success`: use the current raytx-web on "
-    "every replica"
+NO_REDIRECTS: Final = Mistake(
+    "the app's middleware does not support `redirects_mean_success`", UPGRADE_MIDDLEWARE
 )
 _KEYED: Final = (
     "a writing request has an Idempotency-Key{}, so a cached answer could stand for a write that "
@@ -54,12 +53,12 @@ class WebHazards:
     def check_reply(self, envelope: WebEnvelope, reply: WebReply) -> None:
         """Call this before the handler gets the responses."""
         if problem := old_middleware(self._rules, reply, _possible_in(envelope)):
-            self._meet(Hazard.OLD_MIDDLEWARE, problem)
+            self._meet(Hazard.OLD_MIDDLEWARE, str(problem))
         if not reply.responses:
             return
         status = reply.responses[-1].status
         if status in AFTER_A_FORM and envelope.redirects_succeed and REDIRECTS not in reply.knows:
-            raise misfit(NO_REDIRECTS)
+            raise misfit(str(NO_REDIRECTS))
         is_kept = is_success(status, redirects_succeed=envelope.redirects_succeed)
         if is_redirect(status) and reply.has_written and not is_kept:
             line = app_line(whole_stack())
@@ -74,7 +73,9 @@ class WebHazards:
             raise misfit(self._rules.refusal(hazard, text))
 
 
-def old_middleware(rules: HazardRules, reply: WebReply, further: Iterable[Hazard] = ()) -> str:
+def old_middleware(
+    rules: HazardRules, reply: WebReply, further: Iterable[Hazard] = ()
+) -> Mistake | None:
     """Describe a middleware that would let a hazard pass, although the app does not allow it."""
     # Only raytx-web lists effects. Even if it cannot refuse a further hazard, it warns of it.
     if EFFECTS in reply.knows:
@@ -82,11 +83,8 @@ def old_middleware(rules: HazardRules, reply: WebReply, further: Iterable[Hazard
     hazards = (*OF_MIDDLEWARE, *further)
     missing = [one for one in hazards if rules.refuses(one) and one not in reply.knows]
     if not missing:
-        return ""
-    return (
-        f"the app's middleware cannot refuse {', '.join(missing)}: use the current raytx-web on "
-        "every replica"
-    )
+        return None
+    return Mistake(f"the app's middleware cannot refuse {', '.join(missing)}", UPGRADE_MIDDLEWARE)
 
 
 def _possible_in(envelope: WebEnvelope) -> Iterator[Hazard]:

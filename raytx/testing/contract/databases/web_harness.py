@@ -82,7 +82,7 @@ def web_harnesses(
         for service in services:
             rules = rules_of(service.name)
             if mistakes := mistakes_of(service, rules):
-                listed = "; ".join(f"{found}: {remedy}" for found, remedy in mistakes)
+                listed = "; ".join(map(str, mistakes))
                 raise config_error(f"web service {service.name!r} needs a test instance: {listed}")
             probe = stack.enter_context(closing(Probe(service, rules)))
             found[service.name] = stack.enter_context(closing(WebHarness(service, probe, tell)))
@@ -104,7 +104,7 @@ class WebHarness(LaneHarness):
         self._watched: dict[str, list[bool]] = {}
         self._own_commits: set[str] = set()
         settings = copy(service)
-        vars(settings)["endpoint"] = lambda: self._recording(service.endpoint())
+        settings.endpoint = lambda: self._recording(service.endpoint())
         core = DatabaseCore(service.name, lanes=1, first_ticket=1, mark=0, prepares_early=True)
         super().__init__(service, Shared(settings, probe.store, service.bound, probe.rules), core)
 

@@ -47,6 +47,7 @@ OUTAGE = replace(
             codes=["E_SERVICE_UNAVAILABLE"],
             example="a",
             service="payment",
+            is_outage=True,
         )
     ],
     backlog=Backlog(unfinished=4, deferred={"payment.refund": 2}),
@@ -143,7 +144,13 @@ def test_problems_that_explain_each_other_are_still_shown() -> None:
 def test_timeouts_behind_one_failing_call_are_its_consequence_before_any_breaker_opens() -> None:
     failure = FAILURE | {"message": ERROR + PROVIDER_IS_DOWN}
     timeouts = FailingFlow(
-        "pay", failed=9, decided=40, codes=["E_TIMEOUT"], example="a", service="wallet"
+        "pay",
+        failed=9,
+        decided=40,
+        codes=["E_TIMEOUT"],
+        example="a",
+        service="wallet",
+        is_outage=True,
     )
     actors = [actor("shard-0", failing=[failure]), WALLET]
     (incident,) = incidents(apply_rules(replace(WELL, actors=actors, failing_flows=[timeouts])))
@@ -193,7 +200,13 @@ def test_an_outage_just_after_a_deploy_still_offers_the_rollback() -> None:
 def test_the_queue_that_an_outage_leaves_behind_is_one_problem_too() -> None:
     wallet = actor("service-wallet", role="wallet", lock_waits=[LOCK_WAIT])
     timeouts = FailingFlow(
-        "pay", failed=9, decided=40, codes=["E_TIMEOUT"], example="a", service="wallet"
+        "pay",
+        failed=9,
+        decided=40,
+        codes=["E_TIMEOUT"],
+        example="a",
+        service="wallet",
+        is_outage=True,
     )
     observed = replace(WELL, actors=[wallet], failing_flows=[timeouts])
     assert headlines(observed) == ["1 step waiting for locks at wallet"]
