@@ -157,7 +157,7 @@ class Recorder(ExitStack):
     @contextmanager
     def _transaction(self):
         began = self._lane.do(jobs.Begin(1, _ID))
-        assert isinstance(began, jobs.Began), began
+        assert isinstance(began, jobs.BeginResult), began
         yield
         self._lane.do(jobs.Finish(_ID))
 

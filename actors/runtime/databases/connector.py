@@ -70,6 +70,8 @@ def url_variable(service: Any) -> str:
 
 
 def has_url(service: Any) -> bool:
+    if service.raytx_is_on_scratch:
+        return False
     return service.url is not None or bool(os.environ.get(url_variable(service)))
 
 

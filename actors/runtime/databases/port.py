@@ -210,7 +210,9 @@ class LaneSession(Protocol):
     connection: ServerConnection
     deferrables: Any = None
 
-    def begin(self, ticket: int, identity: str, limits: Timeouts, isolation: str, /) -> jobs.Began:
+    def begin(
+        self, ticket: int, identity: str, limits: Timeouts, isolation: str, /
+    ) -> jobs.BeginResult:
         """See `jobs.Begin`. The server must end the transaction after `IDLE_MS_MAX` of silence."""
 
     def enter_step(self, run: jobs.Run) -> None:

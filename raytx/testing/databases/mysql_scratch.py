@@ -8,7 +8,6 @@ import re
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
-from copy import copy
 from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
@@ -63,10 +62,8 @@ class MysqlScratch:
 
     def __init__(self, service: Any, options: Mapping[str, Any], link: MysqlLink) -> None:
         self.name = options["dbname"]
-        self.settings = copy(service)
+        self.settings = service.raytx_on_scratch({**options, **_settings_of(service)})
         self._link = link
-        own = {**options, **_settings_of(service)}
-        vars(self.settings).update(url="scratch", connection_options=lambda: own)
 
     def check(self) -> None:
         self.settings.check_database()

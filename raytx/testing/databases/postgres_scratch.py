@@ -2,15 +2,12 @@
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from copy import copy
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from raytx.actors.runtime.databases.attributes import has_engine
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.postgres.connection import link_to
 from raytx.actors.runtime.databases.postgres.engines import link_opener
@@ -86,8 +83,10 @@ class PostgresScratch:
         self._options = {**self.admin_options, **database.login}
         self.database = database
         self.name = database.name
-        self.settings = _with_scratch_database(service, self._options)
+        # An `engine` ignores these options, so `confining` leads it to the scratch database.
+        self.settings = service.raytx_on_scratch(self._options)
         self._wants_ordinary_role = ordinary_role
+        self._link: Link | None = None
         self._roles: set[tuple[str, ...]] = set()
 
     def check(self) -> None:
@@ -140,12 +139,15 @@ class PostgresScratch:
 
     def close(self) -> None:
         """Close the connection. It is opened again if it is needed."""
-        if "_observer" in vars(self):
-            vars(self).pop("_observer").close()
+        if self._link is not None:
+            self._link.close()
+            self._link = None
 
-    @cached_property
+    @property
     def _observer(self) -> Link:
-        return link_to(self.admin_options)
+        if self._link is None:
+            self._link = link_to(self.admin_options)
+        return self._link
 
     def _read_roles(self) -> set[tuple[str, ...]]:
         return set(map(tuple, self._observer.rows(_ROLES)))
@@ -189,11 +191,3 @@ def _with_own_settings(service: Any, options: Mapping[str, Any]) -> Mapping[str,
             if link.rows("SELECT current_schema()") != [[""]]:
                 return own
     return options
-
-
-def _with_scratch_database(service: Any, options: Mapping[str, Any]) -> Any:
-    settings = copy(service)
-    # `redirected` leads an engine to the scratch database.
-    url = None if has_engine(service) else "scratch"
-    vars(settings).update(url=url, connection_options=lambda: options)
-    return settings

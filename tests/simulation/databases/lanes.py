@@ -353,11 +353,11 @@ class SimulatedDatabase:
                 self.connected.add(lane)
                 # No ticket names the session of a query.
                 self._open[lane] = server.begin("a query step")
-                return jobs.Began(None, 0)
+                return jobs.BeginResult(None, 0)
             case jobs.Begin():
                 self.connected.add(lane)
                 self._open[lane] = server.begin(job.ticket, is_serializable=self._is_serializable)
-                return jobs.Began(self._find(job.identity), contents.top)
+                return jobs.BeginResult(self._find(job.identity), contents.top)
             case jobs.Finish():
                 server.end(self._open.pop(lane, None))
                 return self._finish(job)

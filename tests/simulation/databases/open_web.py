@@ -35,7 +35,7 @@ class SimulatedOpenDatabase(SimulatedDatabase):
             has_write = any(step.locked or step.writes for step in db.savepoints)
             return None if has_write else self._suspend(db.savepoints)
         result = super()._do(lane, job)
-        if isinstance(result, jobs.Began):
+        if isinstance(result, jobs.BeginResult):
             self._open[lane].savepoints = self._resumed_reads(job)
         if isinstance(job, jobs.FindWaits):
             # As in PostgreSQL, a worker shows only while it waits for its flow's next envelope.

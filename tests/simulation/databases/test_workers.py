@@ -97,7 +97,7 @@ def test_a_job_outlasts_the_transports_limit_and_finish_follows_it(bench):
     bench.wait(40_000)
     bench.server.end(other)
     bench.wait(20)
-    assert list(map(type, bench.results)) == [jobs.Began, jobs.Answer, jobs.Finished]
+    assert list(map(type, bench.results)) == [jobs.BeginResult, jobs.Answer, jobs.Finished]
 
 
 def test_a_frozen_worker_loses_its_jobs_and_rejoins(bench):

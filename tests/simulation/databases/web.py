@@ -51,7 +51,7 @@ class _Execution:
     """What a `WebSession` remembers. `prepared` is its proof, and the checks need `reads`."""
 
     vote: EarlyVote
-    began: jobs.Began
+    began: jobs.BeginResult
     reads: list[Savepoint] = field(default_factory=list)
     prepared: Prepared | None = None
 
@@ -88,7 +88,7 @@ class SimulatedWebDatabase(SimulatedDatabase):
                 return LOST
             return None if execution.vote.exists else self._suspend(execution.reads)
         result = super()._do(lane, job)
-        if isinstance(result, jobs.Began):
+        if isinstance(result, jobs.BeginResult):
             vote = EarlyVote(self._service.name)
             reads = self._resumed_reads(job)
             self._executions[self._open[lane]] = _Execution(vote, result, reads)

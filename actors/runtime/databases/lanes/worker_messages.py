@@ -75,7 +75,7 @@ MESSAGES: Final = msgspec.msgpack.Decoder(Ping | Assignment)
 REPORTS: Final = msgspec.msgpack.Decoder(WorkerReport)
 _NO_RESULT: Final = msgspec.msgpack.Decoder(tuple[Failure | None, None])
 _RESULTS: Final[dict[type, msgspec.msgpack.Decoder[Any]]] = {
-    jobs.Begin: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Began | None]),
+    jobs.Begin: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.BeginResult | None]),
     jobs.Run: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Answer | None]),
     jobs.Suspend: msgspec.msgpack.Decoder(tuple[Failure | None, bytes | None]),
     jobs.Seal: msgspec.msgpack.Decoder(tuple[Failure | None, bool | None]),

@@ -181,26 +181,31 @@ def _truth(name: str, value: object) -> bool:
 
 
 def _tls_mode(options: Mapping[str, Any], flags: Mapping[str, bool]) -> str:
-    """A CA means that the certificate and the host are verified, unless an option says less."""
-    has_ca = bool(options.keys() & {"ssl_ca", "ssl_capath"})
-    verifies_host = flags.get("ssl_verify_identity", has_ca and "ssl_verify_cert" not in flags)
-    if flags.get("ssl_disabled"):
-        implied = "DISABLED"
-    elif verifies_host:
-        implied = "VERIFY_IDENTITY"
-    elif flags.get("ssl_verify_cert", has_ca):
-        implied = "VERIFY_CA"
-    elif options.keys() & _FILES:
-        implied = "REQUIRED"
-    else:
-        implied = "DISABLED" if "unix_socket" in options and "ssl" not in options else "PREFERRED"
+    """Return the option `ssl_mode`, unless it would ignore a CA or a flag that asks to verify."""
+    implied = _implied_tls_mode(options, flags)
     mode = str(options.get("ssl_mode", implied)).upper().replace("-", "_")
     if mode not in TLS_MODES:
         raise InvalidOptionError(f"ssl_mode must be one of {', '.join(TLS_MODES)}")
-    if implied.startswith("VERIFY") and (any(flags.values()) or mode in TLS_MODES[1:3]):
-        # As in MySQL's own client, a CA is never ignored.
-        return max(mode, implied if any(flags.values()) else "VERIFY_CA", key=TLS_MODES.index)
-    return mode
+    if mode == "VERIFY_IDENTITY" or implied not in ("VERIFY_CA", "VERIFY_IDENTITY"):
+        return mode
+    if any(flags.values()):
+        return implied
+    # As in MySQL's own client, an encrypted connection never ignores a CA.
+    return "DISABLED" if mode == "DISABLED" else "VERIFY_CA"
+
+
+def _implied_tls_mode(options: Mapping[str, Any], flags: Mapping[str, bool]) -> str:
+    """A CA means that the certificate and the host are verified, unless a flag says less."""
+    has_ca = bool(options.keys() & {"ssl_ca", "ssl_capath"})
+    if flags.get("ssl_disabled"):
+        return "DISABLED"
+    if flags.get("ssl_verify_identity", has_ca and "ssl_verify_cert" not in flags):
+        return "VERIFY_IDENTITY"
+    if flags.get("ssl_verify_cert", has_ca):
+        return "VERIFY_CA"
+    if options.keys() & _FILES:
+        return "REQUIRED"
+    return "DISABLED" if "unix_socket" in options and "ssl" not in options else "PREFERRED"
 
 
 def _versions_of_files(options: Mapping[str, Any]) -> tuple[object, ...]:

@@ -239,7 +239,7 @@ class DirectCall:
             self._core.drop(self._entry)
 
     def _on_began(
-        self, mark_before: int, seal: jobs.Seal, _entry: SqlEntry, began: jobs.Began
+        self, mark_before: int, seal: jobs.Seal, _entry: SqlEntry, began: jobs.BeginResult
     ) -> None:
         self._core.note_highest_receipt(began.top, mark_before)
         if began.answer:

@@ -60,7 +60,7 @@ class Receipt(NamedTuple):
 
 
 class FailureCause(Enum):
-    """Why a job has failed. From `STALE` on, an open transaction is unusable."""
+    """Why a job has failed; see `KEEPS_TRANSACTION` for the effect on an open transaction."""
 
     # The handler raised, violated a constraint, or caused another error of the database that a
     # retry will not cure. Its step was undone.
@@ -90,6 +90,14 @@ class FailureCause(Enum):
     NO_LOGIN = auto()
 
 
+# After these, the earlier steps of an open transaction are intact. So they are after a step's
+# `LOCKED`, which counts as a conflict. Every other cause leaves the transaction unusable.
+KEEPS_TRANSACTION: Final = (
+    FailureCause.RAISED,
+    FailureCause.CONSTRAINT,
+    FailureCause.INVALID,
+    FailureCause.MISFIT,
+)
 NOT_SERIALIZABLE: Final = (FailureCause.STALE, FailureCause.ENTANGLED)
 CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.CONFLICT, *NOT_SERIALIZABLE)
 # After these, nothing has run, and the flow can wait for another lane.
@@ -151,7 +159,7 @@ class Seal(Wire, frozen=True, tag=True):
 
 
 class Begin(Wire, frozen=True, tag=True):
-    """Open a transaction whose session is named by the ticket. The result is a `Began`.
+    """Open a transaction whose session is named by the ticket. The result is a `BeginResult`.
 
     Attributes:
         first: a step to run in the same job, which saves two hand-offs between threads.
@@ -175,11 +183,13 @@ class Begin(Wire, frozen=True, tag=True):
 
     def then(self, result: object) -> "Run | None":
         """Return the job of the first step, unless the core must see this result first."""
-        is_usual = isinstance(result, Began) and not result.receipt and result.top >= self.mark
+        is_usual = (
+            isinstance(result, BeginResult) and not result.receipt and result.top >= self.mark
+        )
         return Run(self.first, self.number, self.seal) if self.first and is_usual else None
 
 
-class Began(NamedTuple):
+class BeginResult(NamedTuple):
     """The committed receipt with the order's identity. `top` is the highest receipt's number."""
 
     receipt: Receipt | None
@@ -188,7 +198,7 @@ class Began(NamedTuple):
     answer: Answer | None = None
     failure: Failure | None = None
 
-    def with_result(self, ran: Answer | Failure) -> "Began":
+    def with_result(self, ran: Answer | Failure) -> "BeginResult":
         return self._replace(failure=ran) if isinstance(ran, Failure) else self._replace(answer=ran)
 
 

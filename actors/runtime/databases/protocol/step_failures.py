@@ -12,7 +12,13 @@ from typing import Final, Protocol
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.direct_calls import SharedCore
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
-from raytx.actors.runtime.databases.protocol.jobs import Answer, ExecutionId, Failure, FailureCause
+from raytx.actors.runtime.databases.protocol.jobs import (
+    KEEPS_TRANSACTION,
+    Answer,
+    ExecutionId,
+    Failure,
+    FailureCause,
+)
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.core.policy import services as rules
 from raytx.orchestrator.errors import ErrorCode
@@ -87,7 +93,7 @@ class StepFailures:
                 work, status, code, message, retry_after_ms=retry_after_ms, reason_code=reason
             )
         # The transaction stays open only if it is intact and has other steps.
-        is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT)
+        is_usable = cause in KEEPS_TRANSACTION
         if not (is_usable and entry.messages) or command.operation in BUILT_IN:
             self._core.drop(entry)
 

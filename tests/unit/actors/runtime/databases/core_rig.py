@@ -50,7 +50,7 @@ class DatabaseCoreRig:
 
     def begin(self, txn, **more) -> None:
         self.send(txn, **more)
-        self.answer(jobs.Begin, jobs.Began(None, 0))
+        self.answer(jobs.Begin, jobs.BeginResult(None, 0))
 
     def step(self, txn, **more) -> None:
         self.begin(txn, **more)

@@ -52,7 +52,7 @@ class OneRow:
     def _run(self, job):
         match job:
             case jobs.Begin():
-                return jobs.Began(self.receipt, self.receipt.number if self.receipt else 0)
+                return jobs.BeginResult(self.receipt, self.receipt.number if self.receipt else 0)
             case jobs.Run():
                 return jobs.Answer(encode_plain({"steps": []}))
             case jobs.Seal(receipt):

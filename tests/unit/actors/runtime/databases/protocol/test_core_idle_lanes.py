@@ -35,7 +35,7 @@ def leave_old_without_a_lane(rig):
     ask_old_for_young(rig)
     rig.answer(jobs.Suspend, b"cookies")
     rig.answer(jobs.Finish, jobs.Finished(0))
-    rig.answer(jobs.Begin, jobs.Began(None, 0, jobs.Answer(b"")))
+    rig.answer(jobs.Begin, jobs.BeginResult(None, 0, jobs.Answer(b"")))
     assert rig.sweeper.report().open == 1
     assert rig.sweeper.report().waiting == 0
     rig.send(YOUNG, Kind.ROLLBACK)
@@ -127,7 +127,9 @@ def test_a_flow_runs_again_if_its_order_has_committed_while_it_had_no_lane(rig, 
     monkeypatch.setattr(LostPeriod, "proves", lambda *_: True)
     leave_old_without_a_lane(rig)
     rig.send(OLD, operation=SEAL, position=1, ticket=TICKET)
-    rig.answer(jobs.Begin, jobs.Began(Receipt("order", YOUNG, execution=1, number=1, steps=b""), 1))
+    rig.answer(
+        jobs.Begin, jobs.BeginResult(Receipt("order", YOUNG, execution=1, number=1, steps=b""), 1)
+    )
     rig.tick(1)
     assert rig.replies[-1].status == Status.DOUBTED
     assert rig.jobs == [jobs.Finish(OLD)]

@@ -33,9 +33,9 @@ def test_after_two_crashes_each_suspect_runs_alone_and_only_the_guilty_one_is_re
     (begin,) = (job for job in rig.jobs if isinstance(job, jobs.Begin))
     assert begin.is_suspect is True
     assert begin.first is None
-    rig.answer(jobs.Begin, jobs.Began(None, 0))
+    rig.answer(jobs.Begin, jobs.BeginResult(None, 0))
     crash(rig, jobs.Run)
-    rig.answer(jobs.Begin, jobs.Began(None, 0))
+    rig.answer(jobs.Begin, jobs.BeginResult(None, 0))
     rig.answer(jobs.Run, jobs.Answer(b"sold"))
     rig.begin(OLD)
     votes = [

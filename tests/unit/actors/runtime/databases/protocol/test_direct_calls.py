@@ -6,7 +6,7 @@ from raytx.actors.runtime.databases.protocol import direct_calls, jobs
 from raytx.actors.runtime.databases.protocol.barriers import Barrier, BarrierContents, Stage
 from raytx.actors.runtime.databases.protocol.jobs import (
     Answer,
-    Began,
+    BeginResult,
     Failure,
     FailureCause,
     Receipt,
@@ -71,7 +71,7 @@ class DirectRig(DatabaseCoreRig):
 
     def serve(self, row=None, answer=FRESH):
         """Be a database with this row, and check that nothing is answered before the commit."""
-        self.answer(jobs.Begin, Began(row, 7))
+        self.answer(jobs.Begin, BeginResult(row, 7))
         for job in self.jobs:
             if isinstance(job, jobs.Run | jobs.Seal):
                 assert self.replies == []
@@ -105,7 +105,7 @@ def test_a_first_prepare_runs_and_commits_in_one_job():
     assert begin.first.execution == begin.ticket
     blank = Barrier.of(begin.seal.receipt)
     assert (blank.identity, blank.owner, blank.contents.key) == (identity_of("a"), OWN, "key")
-    rig.answer(jobs.Begin, Began(None, 0, answer=FRESH))
+    rig.answer(jobs.Begin, BeginResult(None, 0, answer=FRESH))
     (reply,) = rig.replies
     assert (reply.status, reply.result, reply.has_committed) == (Status.YES, b"fresh", False)
     assert rig.core.mark == begin.seal.receipt.number
@@ -309,13 +309,13 @@ def test_a_prepare_during_the_steps_finish_is_late(kind):
 def test_a_finish_replaces_a_running_prepare_which_may_still_commit(kind, handlers, ran):
     rig = DirectRig().call(PREPARE).call(kind, handlers=handlers)
     assert rig.kinds_of_jobs() == [jobs.Begin, jobs.Finish, jobs.Begin]
-    rig.answer(jobs.Begin, Began(None, 0, answer=FRESH))
+    rig.answer(jobs.Begin, BeginResult(None, 0, answer=FRESH))
     assert (rig.serve(barrier(APPLIED)).ran, rig.said) == (ran, ACK)
 
 
 def test_an_operators_resolution_replaces_a_handler_that_hangs():
     rig = DirectRig().call(ROLLBACK)
-    rig.answer(jobs.Begin, Began(barrier(APPLIED), 7))
+    rig.answer(jobs.Begin, BeginResult(barrier(APPLIED), 7))
     rig.pending.clear()
     rig.call(ROLLBACK, resolved=True).serve(barrier(APPLIED))
     assert (rig.ran, rig.written, rig.said) == ([], (UNDONE, OWN), ACK)
@@ -349,7 +349,7 @@ def test_a_prepare_that_gets_its_lane_during_an_outage_does_not_run_unchecked():
     for step in "abcde":
         rig.call(PREPARE, step)
     rig.core.outage = "it is down"
-    rig.answer(jobs.Begin, Began(None, 0, answer=FRESH))
+    rig.answer(jobs.Begin, BeginResult(None, 0, answer=FRESH))
     rig.answer(jobs.Finish, jobs.Finished(0))
     assert [job.first and job.first.step for job in rig.jobs] == ["b", "c", "d", None]
 
@@ -388,14 +388,14 @@ def test_a_serialization_failure_uses_an_attempt_only_if_it_keeps_coming(kind, c
 def test_an_error_keeps_its_reason():
     rig = DirectRig().call(PREPARE)
     failure = Failure(FailureCause.RAISED, "E_SERVICE_ERROR", "why", reason=Reason.RATE_LIMIT)
-    rig.answer(jobs.Begin, Began(None, 0, failure=failure))
+    rig.answer(jobs.Begin, BeginResult(None, 0, failure=failure))
     assert rig.replies[0].reason_code == Reason.RATE_LIMIT
 
 
 @pytest.mark.parametrize("cause", [FailureCause.CONSTRAINT, FailureCause.INVALID])
 def test_a_permanent_error_becomes_a_stored_refusal_at_the_third_attempt(cause):
     rig = DirectRig().call(PREPARE, attempt=3)
-    rig.answer(jobs.Begin, Began(None, 0, failure=Failure(cause, "E_SERVICE_ERROR", "why")))
+    rig.answer(jobs.Begin, BeginResult(None, 0, failure=Failure(cause, "E_SERVICE_ERROR", "why")))
     (seal,) = rig.jobs
     assert (Barrier.of(seal.receipt).stage, rig.replies) == (REFUSED, [])
     rig.answer(jobs.Seal)

@@ -4,7 +4,12 @@ import pytest
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.entries import decision_in
-from raytx.actors.runtime.databases.protocol.jobs import Began, ExecutionId, Failure, FailureCause
+from raytx.actors.runtime.databases.protocol.jobs import (
+    BeginResult,
+    ExecutionId,
+    Failure,
+    FailureCause,
+)
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import FENCE_OFF, NO_FIELDS, SEAL, Kind, Status
 from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig
@@ -40,7 +45,7 @@ def committing_over(receipt, txn=OLD, execution=1):
     """Return a rig whose execution has found a receipt of its order, and is now committing."""
     rig = DatabaseCoreRig()
     rig.send(txn, execution=execution)
-    rig.answer(jobs.Begin, Began(receipt, receipt.number))
+    rig.answer(jobs.Begin, BeginResult(receipt, receipt.number))
     send_seal(rig, txn, execution)
     return rig
 

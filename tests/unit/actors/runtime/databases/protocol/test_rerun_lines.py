@@ -29,12 +29,12 @@ class LinesRig(DatabaseCoreRig):
         self.send(txn, execution=self.executions[txn], **more)
 
     def lose(self, txn, cause=FailureCause.STALE):
-        self._answer_for(txn, jobs.Began(None, 0, failure=Failure(cause, "", "conflict")))
+        self._answer_for(txn, jobs.BeginResult(None, 0, failure=Failure(cause, "", "conflict")))
         self.answer(jobs.Finish, jobs.Finished(0))
 
     def commit(self, txn):
         execution = self.executions[txn]
-        self._answer_for(txn, jobs.Began(None, self.core.mark, answer=jobs.Answer(b"")))
+        self._answer_for(txn, jobs.BeginResult(None, self.core.mark, answer=jobs.Answer(b"")))
         self.send(txn, operation=SEAL, position=1, execution=execution)
         self.answer(jobs.Seal)
         self.send(txn, Kind.COMMIT, execution=execution)
@@ -178,6 +178,6 @@ def test_a_loser_is_told_at_once_until_it_has_lost_too_often():
 
 def test_an_older_flow_in_a_line_wounds_a_rerun_that_may_be_waiting_for_it():
     rig = LinesRig().with_losers([SECOND, FIRST])
-    rig.answer(jobs.Begin, jobs.Began(None, 0, answer=jobs.Answer(b"")))
+    rig.answer(jobs.Begin, jobs.BeginResult(None, 0, answer=jobs.Answer(b"")))
     rig.tick(100)
     assert [(one.transaction, one.wound) for one in rig.inquiries] == [(SECOND, True)]
