@@ -116,7 +116,7 @@ SCRATCH_LAYERS = (
 CONTRACT_LAYERS = (
     *("report", "suspicions", "side_effects", "events", "harness", "rules"),
     *("forked", "provider_calls", "databases", "repeated_calls", "lost_follow_ups"),
-    *("swallowed_failures", "flows", "subflows", "locked_rows", "failing_steps"),
+    *("flows", "subflows", "locked_rows", "failing_steps"),
     *("slow_patterns", "clean_run", "reruns", "undos", "direct_undos", "rival_orders"),
     *("earlier_holds", "branch", "further_runs", "further_samples", "check"),
 )

@@ -28,14 +28,7 @@ from unit.testing import wrong_services as wrong
 SAMPLES = {"take": [{"quantity": quantity} for quantity in (1, 6, 11, -1)]}
 SMALL = {"take": [{"quantity": quantity} for quantity in (1, 2, 3)]}
 
-FLOW_RULES = {
-    Rule.DETERMINISTIC,
-    Rule.RUNS,
-    Rule.PREPARES,
-    Rule.RERUNS,
-    Rule.CONFINED,
-    Rule.NAMES_FAILURES,
-}
+FLOW_RULES = {Rule.DETERMINISTIC, Rule.RUNS, Rule.PREPARES, Rule.RERUNS, Rule.CONFINED}
 SERVICE_RULES = (
     set(Rule)
     - FLOW_RULES

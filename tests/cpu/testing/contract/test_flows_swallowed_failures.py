@@ -120,10 +120,10 @@ def findings_of(run):
 )
 def test_a_flow_that_catches_everything_fails(run):
     [finding] = findings_of(run)
-    assert finding.rule is Rule.NAMES_FAILURES
+    assert finding.rule is Rule.RUNS
     catcher = bare if run is in_a_branch else run
-    assert finding.told.startswith(f"{catcher.__name__} swallows the failure of ")
-    assert "test_swallowed_failures.py, line" in finding.told
+    assert f"{catcher.__name__} swallows the failure of " in finding.told
+    assert "test_flows_swallowed_failures.py, line" in finding.told
 
 
 @pytest.mark.parametrize("run", [by_name, raises_again, aborts])

@@ -1,0 +1,135 @@
+"""A flow never goes on without a `transact_` step whose failure it has not caught by name."""
+
+# ruff: noqa: E722, SIM105 - the mistakes under test
+
+from contextlib import suppress
+
+import pytest
+
+from raytx import StepError
+from raytx.orchestrator.wire.messages import Kind
+from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, ship, take
+
+
+async def bare(tx, _):
+    try:
+        await add(tx, -1)
+    except:
+        pass
+
+
+async def around_a_gather(tx, _):
+    with suppress(BaseException):
+        await tx.gather(add(tx, -1), add(tx))
+
+
+async def reads_the_error(tx, _):
+    try:
+        await add(tx, -1)
+    except BaseException as error:  # noqa: BLE001
+        await take(tx, len(error.code))
+    await add(tx)
+    await ship(tx)
+    await add(tx)
+
+
+async def before_a_wait(tx, order):
+    await bare(tx, order)
+    await tx.wait(approval)
+
+
+async def after_a_named_one(tx, order):
+    with suppress(StepError):
+        await add(tx, -1)
+    await bare(tx, order)
+
+
+@pytest.mark.parametrize(
+    "function", [bare, around_a_gather, reads_the_error, before_a_wait, after_a_named_one]
+)
+def test_a_flow_that_catches_everything_fails_with_the_remedy(function) -> None:
+    bench = FlowBench(function)
+    outcome = bench.answers[bench.submit()]
+    assert outcome.code == "E_FLOW_FAILED"
+    assert "swallows the failure of wallet.add" in outcome.message
+    assert "write `except StepError`" in outcome.message
+    assert bench.steps(Kind.COMMIT) == []
+
+
+def test_a_crash_does_not_hide_the_swallowed_failure() -> None:
+    bench = FlowBench(reads_the_error)
+    bench.silent = {"ship"}
+    bench.submit()
+    bench.silent = set()
+    bench.restart()
+    assert bench.said(bench.submit()) == ("ABORTED", "E_FLOW_FAILED")
+
+
+async def named_within_a_bare_clause(tx, _):
+    try:
+        try:
+            await add(tx, -1)
+        except StepError:
+            await add(tx)
+    except:
+        return
+
+
+async def named_in_a_function(tx, _):
+    async def optional():
+        with suppress(StepError):
+            await add(tx, -1)
+
+    with suppress(BaseException):
+        await optional()
+
+
+async def at_a_provider(tx, _):
+    with suppress(BaseException):
+        await take(tx, -1)
+
+
+@pytest.mark.parametrize(
+    "function", [named_within_a_bare_clause, named_in_a_function, at_a_provider]
+)
+def test_a_named_failure_or_one_that_is_an_exception_may_be_survived(function) -> None:
+    bench = FlowBench(function)
+    assert bench.said(bench.submit()) == ("COMMITTED", "")
+
+
+def test_a_failure_that_passes_a_finally_clause_keeps_its_code() -> None:
+    async def cleans_up(tx, _):
+        try:
+            await add(tx, -1)
+        finally:
+            await take(tx)
+
+    bench = FlowBench(cleans_up)
+    assert bench.said(bench.submit()) == ("ABORTED", "NEGATIVE")
+
+
+def test_a_flow_that_slept_before_this_rule_continues() -> None:
+    async def named(tx, _):
+        with suppress(StepError):
+            await add(tx, -1)
+        await tx.wait(approval)
+
+    bench = FlowBench(named)
+    assert bench.said(bench.submit()) == ("WAITING", "")
+    bench.restart(before_a_wait)
+    bench.signal()
+    assert bench.said(bench.submit()) == ("COMMITTED", "")
+
+
+def test_a_loop_of_caught_failures_costs_one_more_run() -> None:
+    async def tries(tx, _):
+        runs.append(None)
+        for _ in range(20):
+            with suppress(StepError):
+                await add(tx, -1)
+
+    runs = []
+    bench = FlowBench(tries)
+    assert bench.said(bench.submit()) == ("COMMITTED", "")
+    # Each refusal of a locking step runs the function again anyway.
+    assert len(runs) == 1 + 20 + 1
