@@ -50,11 +50,18 @@ INTERNAL = {
         "sample",
     },
     "raytx.Step": {"build", "renamed"},
-    "raytx.App": {"opening_inputs", "saga", "serializable", "databases", "web_services"},
+    "raytx.App": {"opening_inputs", "flow_named", "serializable", "databases", "web_services"},
     "raytx.Tx": set(),
     "raytx.Event": {"encode", "read"},
     # These have a section under `FinalState`.
-    "raytx.testing.Ended": {"captured", "committed", "database", "stored", "totals"},
+    "raytx.testing.Ended": {
+        "captured",
+        "committed",
+        "database",
+        "provider_books",
+        "stored",
+        "totals",
+    },
     "raytx.testing.ServiceBench": set(),
 }
 
