@@ -231,11 +231,7 @@ def _dumped(value: BaseModel, *, base64: bool) -> Any:
 def _base64_writer(model: type[BaseModel]) -> SchemaSerializer:
     """Build a serializer that writes bytes as base64, since pydantic's default needs UTF-8."""
     # pydantic's ready-made serializers for nested models would ignore the changed schema.
-    options: dict[str, Any] = {"_use_prebuilt": False}
-    try:
-        return SchemaSerializer(_with_base64(schema_of(model)), **options)
-    except TypeError:
-        raise ValueError("this release of pydantic cannot write the model's bytes") from None
+    return SchemaSerializer(_with_base64(schema_of(model)), _use_prebuilt=False)
 
 
 def _with_base64(schema: Any, *, has_setting: bool = False) -> Any:

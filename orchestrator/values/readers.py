@@ -117,12 +117,7 @@ def _errors(error: ValidationError) -> Iterator[Any]:
 
 def _validator(schema: Any) -> SchemaValidator:
     """Build a validator for a modified schema, bypassing pydantic's prebuilt validators."""
-    options: dict[str, Any] = {"_use_prebuilt": False}
-    try:
-        return SchemaValidator(schema, **options)
-    except TypeError:
-        # Older releases of pydantic lack the option, and always use the prebuilt validators.
-        return SchemaValidator(schema)
+    return SchemaValidator(schema, _use_prebuilt=False)
 
 
 def _timeless(schema: Any) -> Any:
