@@ -16,8 +16,9 @@ import re
 from base64 import b64encode
 from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import suppress
 from decimal import Decimal
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -27,7 +28,7 @@ from pydantic_core.core_schema import plain_serializer_function_ser_schema
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_deeper
-from raytx.orchestrator.values.plain import parts_of
+from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.readers import fail_fast_reader, input_reader
 from raytx.orchestrator.values.redaction import REDACTED, is_secret_name
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, has_type, is_node, schema_of
@@ -302,8 +303,29 @@ def parse_at(text: str, first_line: int, start: int) -> tuple[Any, int]:
     except RecursionError:
         problem = "it is nested too deeply"
     except ValueError as error:
-        problem = str(error)
+        problem = _with_member(text, start) or str(error)
     raise invalid_json(line, problem)
+
+
+def _with_member(text: str, start: int) -> str:
+    """Parse a refused document again, to describe its invalid value as `lines.0.price: ...`."""
+    decoder = json.JSONDecoder(
+        object_pairs_hook=partial(_value_or_error, _object),
+        parse_constant=partial(_value_or_error, _constant),
+        parse_float=partial(_value_or_error, _float),
+    )
+    with suppress(ValueError, RecursionError):
+        for path, part in parts_of(decoder.raw_decode(text, start)[0]):
+            if path and isinstance(part, ValueError):
+                return f"{field_name(path)}: {part}"
+    return ""
+
+
+def _value_or_error(convert: Callable[[Any], Any], given: Any) -> Any:
+    try:
+        return convert(given)
+    except ValueError as error:
+        return error
 
 
 def check_size(text: str, line: int) -> None:

@@ -53,6 +53,8 @@ def read_documents(stream: IO[bytes]) -> Iterator[Document]:
     try:
         for piece in iter(partial(text.readline, _PIECE_CHARS), ""):
             yield from splitter.feed(piece)
+        # ijson does not report a number before something follows it.
+        yield from splitter.feed(" ")
         splitter.finish()
     except UnicodeError:
         raise invalid_json(splitter.line, "it is not valid UTF-8: save the file as UTF-8") from None

@@ -173,7 +173,7 @@ FINE = [("its middleware is set up", "")]
 def test_the_middlewares_warnings_reach_doctor_and_the_test(site, tmp_path, monkeypatch):
     monkeypatch.setattr("raytx_web.database.gevent_warning", lambda _: "it blocks: patch it")
     site.serve()
-    assert doctor(tmp_path) == [*FINE, ("it blocks", "patch it")]
+    assert doctor(tmp_path) == [*FINE, ("it blocks: patch it", "")]
     assert "it blocks: patch it" in site.report().notes
 
 

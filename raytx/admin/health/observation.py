@@ -199,5 +199,5 @@ def _with_example(flow: FailingFlow, log: LogReader) -> FailingFlow:
         message=found.message,
         began_ms=found.began_ms,
         service=found.service,
-        is_outage=abort_kind(found.code, found.message) is AbortKind.OUTAGE,
+        is_outage=abort_kind(flow.codes[0], found.message) is AbortKind.OUTAGE,
     )

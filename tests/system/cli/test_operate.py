@@ -95,7 +95,7 @@ def data(tmp_path: Path) -> Path:
         (["backup", ""], "TO: must not be empty"),
         (["export", ""], "OUT: must not be empty"),
         (["retry", "--parked", "--service", "", "--dry-run"], "--service: must not be empty"),
-        (["cancel", "--sleeping", "--older-than", "6M", "--yes"], "months or minutes"),
+        (["cancel", "--sleeping", "--older-than", "6M", "--yes"], "is not an age"),
         (["cancel", PARKED, "--parked"], "--parked: give either ids or filters"),
         (["cancel", "--until", "1h", "--older-than", "1h"], "--until and --older-than"),
         (["list", "--key", "\udcff"], "key: must be"),

@@ -91,18 +91,21 @@ def test_line_numbers_match_those_of_an_editor():
         ('{"a": True}', "column 7: expected a value"),
         ("a;b\n1;2", "line 1: not JSON: write one object {...} on each line"),
         ('{"a": 1}\n"a', "line 2: not JSON: write one object"),
-        ('{"a": 1}\n7\n', "line 2: expected an object, not a number"),
+        ('{"a": 1}\n7', "line 2: expected an object, not a number"),
         ('{"a": "\\udc00"}', "half of a surrogate pair"),
         ('{"a": 1e99999999999999999999}', "is too large"),
-        ('{"a": 1}\n{"b": {"price": [1, NaN]}}', "line 2: NaN is not a JSON number: write null"),
-        ('{"a": -Infinity}', "-Infinity is not a JSON number"),
-        ('{"a": 1e400}', "1e400 is too large"),
-        ('{"b": [{"sku": "A", "n": 1, "sku": "B"}]}', 'line 1: an object has "sku" twice'),
+        (
+            '{"a": 1}\n{"b": {"price": [1, NaN]}}',
+            "line 2: b.price.1: NaN is not a JSON number: write null",
+        ),
+        ('{"a": -Infinity}', "a: -Infinity is not a JSON number"),
+        ('{"a": 1e400}', "a: 1e400 is too large"),
+        ('{"b": [{"sku": "A", "n": 1, "sku": "B"}]}', 'line 1: b.0: an object has "sku" twice'),
         (f'{{"a": {"7" * 5_000}}}', "line 1: Exceeds the limit"),
         ('{"a":' + "[" * 100_000, "nested too deeply"),
     ],
 )
-def test_the_error_for_an_invalid_file_names_the_line_and_the_cause(text, told):
+def test_the_error_for_an_invalid_file_names_the_line_and_the_member(text, told):
     with pytest.raises(DefiniteError) as caught:
         read(text)
     assert caught.value.code == "E_INVALID_INPUT"

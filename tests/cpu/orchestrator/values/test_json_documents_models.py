@@ -113,7 +113,7 @@ def test_an_error_in_an_untyped_model_names_the_member() -> None:
     [("1e-999999999", "small"), ("1e400", "large"), ("0." + "1" * 5000, "long")],
 )
 def test_the_parser_refuses_extreme_numbers(number: str, problem: str) -> None:
-    with pytest.raises(DefiniteError, match=f"line 1: .{{5,80}} is too {problem} for a number"):
+    with pytest.raises(DefiniteError, match=f"line 1: a: .{{5,80}} is too {problem} for a number"):
         read_document(f'{{"a": {number}}}'.encode())
 
 
@@ -243,10 +243,10 @@ def test_a_duplicate_member_is_detected_in_a_very_large_object() -> None:
         read_document(f'{{{members}"name": 1, "name": 2}}'.encode())
 
 
-def test_a_long_member_name_is_not_copied_into_errors_or_for_each_item() -> None:
+def test_a_long_member_name_is_truncated_in_errors_and_not_copied_for_each_item() -> None:
     text = f'{{"{LONG_NAME}": [{"0, " * MANY}NaN]}}'.encode()
     tracemalloc.start()
-    with pytest.raises(DefiniteError, match="NaN is not a JSON number") as caught:
+    with pytest.raises(DefiniteError, match=rf"characters\)\.{MANY}: NaN") as caught:
         read_document(text)
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()

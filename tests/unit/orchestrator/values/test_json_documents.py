@@ -12,7 +12,7 @@ from raytx.orchestrator.values import json_documents
         (b"", "the input contains no JSON"),
         (b"{} []", r"there is extra text after the document: '\['"),
         (b'{"a": 1, "a": 2}', 'an object has "a" twice'),
-        (b'{"a": [NaN]}', "NaN is not a JSON number"),
+        (b'{"a": [NaN]}', "a.0: NaN is not a JSON number"),
         (b'{"a": ', "the file is cut off"),
     ],
 )
