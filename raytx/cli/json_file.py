@@ -19,9 +19,9 @@ from raytx.orchestrator.values.text_files import compression_of, encoding_of
 _PIECE_CHARS = 16 * 1024
 _SHOWN_CHARS = 20
 # Concatenated files have a byte-order mark in each part, and RFC 7464 puts U+001E before an object.
-_BEFORE_OBJECT = "\ufeff\x1e"
+_BEFORE_OBJECT = re.compile("[\ufeff\x1e]")
 # ijson converts every number, and fails without naming the cause if one has thousands of digits.
-_MORE_DIGITS = re.compile(rb"(?<=\d{4})\d+")
+_MORE_DIGITS = re.compile(r"(?<=\d{4})\d+", re.ASCII)
 _KINDS: Final = {
     "start_array": "a list",
     "string": "a string",
@@ -77,7 +77,7 @@ class _Splitter:
 
     def feed(self, piece: str) -> Iterator[Document]:
         """Yield the objects that end in a line or a part of one."""
-        data = _MORE_DIGITS.sub(b"", piece.lstrip(_BEFORE_OBJECT).encode() or b" ")
+        data = _MORE_DIGITS.sub("", _BEFORE_OBJECT.sub(" ", piece)).encode()
         self._pending.write(piece)
         is_valid = True
         try:
@@ -98,7 +98,7 @@ class _Splitter:
     def finish(self) -> None:
         if self._is_in_list and not self._open_objects:
             raise invalid_json(self.line, "the list is never closed: the file is cut off")
-        if self._pending.getvalue().strip(f"[] \t\n{_BEFORE_OBJECT}"):
+        if _BEFORE_OBJECT.sub("", self._pending.getvalue()).strip("[] \t\n"):
             self._explain()
 
     def _ends_object(self, event: str) -> bool:

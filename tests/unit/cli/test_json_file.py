@@ -60,6 +60,7 @@ def _chunks(request, monkeypatch):
         f"\x1e{raw(ONE)}\n\x1e{raw(TWO)}\n",
         f"{json.dumps(ONE)}{json.dumps(TWO)}",
         f"{raw(ONE)}\n\ufeff{raw(TWO)}",
+        f"{raw(ONE)}\ufeff{raw(TWO)}",
     ],
 )
 def test_every_supported_file_form_is_read(text, encoding):
