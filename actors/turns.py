@@ -6,13 +6,13 @@ a turn on, and the shard's part is in `orchestrator/core/commit/turns.py`.
 
 from pydantic import BaseModel
 
-from raytx.actors.runtime.turns.key_queues import KeyQueues
+from raytx.actors.runtime.turns.turns_runner import KeyQueues
 from raytx.actors.service import NotYet, Service, State
 from raytx.orchestrator.definitions.asked import Asked
 from raytx.orchestrator.definitions.definition import check_key
 from raytx.orchestrator.definitions.tx import Tx
 from raytx.orchestrator.limits import TURN_KEYS_MAX
-from raytx.orchestrator.wire.turns import JOIN, TURNS
+from raytx.orchestrator.wire.step_names import JOIN, TURNS
 
 
 class TurnRequest(BaseModel, frozen=True):

@@ -15,7 +15,7 @@ import typer
 
 from raytx.actors.runtime.queries import query_server
 from raytx.actors.runtime.steps.ledger import EXPIRED_TABLE, TABLE, RowState
-from raytx.admin.timeline.rule_texts import EXPLANATIONS
+from raytx.admin.timeline.applied_rules import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender
 from raytx.hazards.rules import HAZARDS

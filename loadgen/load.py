@@ -30,9 +30,7 @@ from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, place
-from raytx.loadgen.results.children import describe_children
-from raytx.loadgen.results.open_orders import explain_open_orders
-from raytx.loadgen.results.summary import Summary
+from raytx.loadgen.results.summary import Summary, describe_children, explain_open_orders
 from raytx.loadgen.workloads.custom_flow import take_samples
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.definitions.settings import Settings

@@ -175,6 +175,7 @@ USERS = {
     "raytx/cli/load.py": ("loadgen", "chaos"),
     "raytx/cli/templates/": ("tools",),
     "raytx/console/": ("browser", "tools"),
+    "raytx/deploy/processes/": ("ray", "chaos", "loadgen", "stories"),
     "raytx/deploy/replicas/": ("mysql", "ray", "stories"),
     "raytx/deploy/supervisor/": ("ray", "chaos", "loadgen", "stories"),
     "raytx/doctor/": ("mysql", "web", "ray", "tools"),

@@ -3,7 +3,9 @@
 import os
 import socket
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final
@@ -13,6 +15,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
+from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.bottleneck import Bottleneck
 from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.chaos.report import Checked
@@ -24,6 +27,15 @@ from raytx.loadgen.clients.measurements import NS, RunCounts, Second, Tally
 from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.queries import (
+    LIMIT_MAX,
+    TransactionQuery,
+    TransactionSummary,
+)
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.records import Begun
 
 # Invariants whose violation means that a client got a wrong outcome.
 CLIENT_INVARIANTS = (Invariant.KEPT, Invariant.DECIDED, Invariant.EXACTLY_ONCE)
@@ -377,3 +389,68 @@ class _CpuTimeline:
             for role, cpu_s in after.cpu_s.items():
                 used[role] += part * (cpu_s - before.cpu_s.get(role, 0.0)) * NS / gap_ns
         return used, busy
+
+
+def describe_children(place: Place, run: str) -> list[str]:
+    """Return a note for each flow of which the orders have started transactions."""
+    endings = defaultdict[str, Counter[str]](Counter)
+    bugs: dict[str, str] = {}
+    for child in _descendants(place, run):
+        endings[child.saga][_ending(child)] += 1
+        cause = child.parked_steps[0] if child.parked_steps else child
+        if abort_kind(cause.code, cause.message) is AbortKind.BUG:
+            bugs.setdefault(child.saga, f"; {child.key} failed: {cause.message}")
+    return [
+        f"children in flow {flow}: "
+        + ", ".join(f"{count:,} {ending}" for ending, count in sorted(counts.items()))
+        + bugs.get(flow, "")
+        for flow, counts in sorted(endings.items())
+    ]
+
+
+def _descendants(place: Place, run: str) -> Iterator[TransactionSummary]:
+    family = set[str]()
+    children = []
+    with closing(LogReader(place.read_log())) as log:
+        for begun in (one.record for one in log.records() if isinstance(one.record, Begun)):
+            if isinstance(begun.origin, Parent) and begun.origin.transaction in family:
+                family.add(begun.transaction)
+                children.append(begun.transaction)
+            elif begun.is_flow and begun.key.startswith(run):
+                family.add(begun.transaction)
+        yield from filter(None, map(log.lookup, children))
+
+
+def _ending(child: TransactionSummary) -> str:
+    if child.parked_steps:
+        return f"parked ({child.parked_steps[0].code})"
+    if child.decided_ms:
+        return f"aborted ({child.code})" if child.code else "committed"
+    return "still asleep" if child.sleeping else "still running"
+
+
+def explain_open_orders(place: Place, run: str, tally: Tally) -> list[str]:
+    """Add the orders that bugs have parked to the tally, and return notes on sleeping orders."""
+    sleeping: Counter[tuple[str, ...]] = Counter()
+    for order in _open_orders(place, run):
+        for step in order.parked_steps:
+            if abort_kind(step.code, step.message) is AbortKind.BUG:
+                tally.add_bug(step.code, step.message)
+                break
+        if order.wait is not None:
+            sleeping[tuple(filter(None, order.wait.events))] += 1
+    return [f"{count:,} orders still sleep {_until(events)}" for events, count in sleeping.items()]
+
+
+def _until(events: tuple[str, ...]) -> str:
+    if not events:
+        return "on a timer: shorten the timer for this test, or raise --patience"
+    return f"until the event {' or '.join(events)} arrives: send it with --event {events[0]}"
+
+
+def _open_orders(place: Place, run: str) -> Iterator[TransactionSummary]:
+    after = None
+    with closing(LogReader(place.read_log())) as log:
+        while page := log.find(TransactionQuery(state="open", limit=LIMIT_MAX, after=after)):
+            yield from (order for order in page if order.key.startswith(run))
+            after = page[-1].transaction

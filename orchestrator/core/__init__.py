@@ -78,9 +78,9 @@ them, it makes a named call that returns at once, or takes the ordinary branch.
 | Parking, and operators' retries | `txn.trouble` | `commit/parking`, `recovery/operator_actions` |
 | Subflows | `txn.subflows` | `flows/subflow_steps`, `flows/children` |
 | A restore or failover of the log | `txn.lost_run` | `recovery/lost_commits`, `lost_flows` |
-| Calls that cannot be undone (*pivots*) | `txn.pivots` | `policy/pivots`, `recovery/lost_pivots` |
+| Calls that cannot be undone (*pivots*) | `txn.pivots` | `policy/pivots`, `recovery/lost_flows` |
 | Failed steps that a flow catches | `txn.flow` | `flows/abandoned_steps`, `unanswered_steps` |
-| Direct steps, after-commit steps | `txn.steps` | `commit/direct_order`, `commit/performs` |
+| Direct steps, after-commit steps | `txn.steps` | `commit/direct_order`, `commit/finishing` |
 
 `docs/contributing/protocol.md` explains why the protocol is safe, `terms.md` beside it defines the
 terms, and `architecture.md` says in which order to read the files.

@@ -15,7 +15,7 @@ from typing import Protocol, cast
 
 from raytx.lending.silence.sockets import DriverSocket
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
-from raytx.orchestrator.rpc.deadlines import Deadlines
+from raytx.orchestrator.rpc.batching import Deadlines
 from raytx.orchestrator.rpc.framing import (
     ADDRESSES,
     ENVELOPE_BYTES,

@@ -17,7 +17,6 @@ from raytx.orchestrator.shard.log_load import LoadPort
 from raytx.orchestrator.shard.relay import is_temporary
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.wire.batches import BATCH_SERVICE, CHECK, COUNT, LEFT_OUT, START_REST
-from raytx.orchestrator.wire.child_outcomes import outcome_of_child
 from raytx.orchestrator.wire.identities import child_identity
 from raytx.orchestrator.wire.log_messages import SpentKey
 from raytx.orchestrator.wire.messages import (
@@ -187,3 +186,13 @@ def _request_of(step: _Step, position: int) -> SubmitRequest:
         identity = child_identity(begun.transaction, begun.identity, start)
     origin = Parent(begun.transaction, BATCH_SERVICE, step.command.traceparent, identity)
     return SubmitRequest(0, start.key, start.saga, start.input, duration_ms=0, origin=origin)
+
+
+def outcome_of_child(found: StoredTransaction | SpentKey) -> str | None:
+    """Return the code of an abort, "" for a commit, or None until the decision is applied."""
+    if isinstance(found, SpentKey):
+        return found.code
+    # A deferred transaction has only after-commit steps left, which wait for an outage to end.
+    if found.decided is None or not (found.ended_ms or found.deferral):
+        return None
+    return found.decided.code

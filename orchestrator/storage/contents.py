@@ -42,7 +42,7 @@ from raytx.orchestrator.storage.tables import (
     Columns,
     StoreSnapshot,
 )
-from raytx.orchestrator.wire.deciders import DECIDERS
+from raytx.orchestrator.wire.log_messages import DECIDERS
 
 # Chunks are small because a single row can be a megabyte.
 CHUNK_ROWS: Final = 500

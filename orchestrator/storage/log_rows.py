@@ -63,7 +63,7 @@ _BEGUN_AND_DECIDED = """
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
 LEFT JOIN records d ON d.sequence = t.decided_sequence WHERE t.txn IN"""
 # Each `{}` selects the data of a record: `b.data` and `d.data` here, and `r.data` below.
-# `postgres.dead_rows.row_condition` explains why the sleeper is looked up by a range.
+# `postgres.tables.row_condition` explains why the sleeper is looked up by a range.
 HEADS = f"""SELECT {{}}, {{}}, t.txn, t.ended_ms, t.state, t.recoveries,
 (SELECT wake_ms FROM sleepers s WHERE s.txn BETWEEN t.txn AND t.txn ORDER BY s.txn LIMIT 1),
 (SELECT 1 FROM parkings p WHERE p.txn = t.txn LIMIT 1),

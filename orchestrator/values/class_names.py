@@ -15,13 +15,33 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.values.moved_modules import current_name
-
 MAIN: Final = "__main__"
 # multiprocessing runs the script under the second name in the processes that it spawns.
 SCRIPT_NAMES: Final = (MAIN, "__mp_main__")
 # The modules from which this process has loaded an app. Any of them may have run as a script.
 _APP_MODULES: Final[dict[str, None]] = {}
+
+# The first data formats name an app in these packages without the prefix `raytx.`.
+OLD_NAMES: Final = frozenset({"actors", "loadgen", "orchestrator"})
+# Stored module names without `raytx.`, and where each has moved.
+_MOVED: Final = {
+    # Modules with an app.
+    "actors.orders": "actors.shop",
+    "orchestrator.checkers.list_append": "checkers.list_append",
+    # Modules with public classes.
+    "actors.example_support.models": "actors.models",
+    "actors.runtime.operation": "actors.runtime.handlers.operation",
+    "actors.runtime.quantities": "actors.runtime.handler_state.quantities",
+    "actors.runtime.stored_state.quantities": "actors.runtime.handler_state.quantities",
+    "orchestrator.client.handle": "client.handle",
+    "orchestrator.core.retry": "orchestrator.retry",
+    "orchestrator.core.saga": "orchestrator.definitions.definition",
+    "orchestrator.core.settings": "orchestrator.definitions.settings",
+    "orchestrator.core.tx": "orchestrator.definitions.tx",
+    "orchestrator.definitions.saga": "orchestrator.definitions.definition",
+    "orchestrator.runtime.participant": "orchestrator.application.participant",
+    "orchestrator.runtime.schedule": "orchestrator.application.schedule",
+}
 
 
 def note_app_module(name: str) -> None:
@@ -128,3 +148,12 @@ def _member(module: str, name: str) -> Any:
     for part in name.split("."):
         found = getattr(found, part, None)
     return found
+
+
+def current_name(stored: str) -> str:
+    """Return the current name of one of raytx's modules, stored with or without `raytx.`.
+
+    Add an entry when you move an app, or a class that a user's value may contain.
+    """
+    name = stored.removeprefix("raytx.")
+    return f"raytx.{_MOVED.get(name, name)}"

@@ -6,7 +6,7 @@ that its own shard answers; see `application/batch_flow.py` and `shard/batch_ste
 
 from typing import Final
 
-from raytx.orchestrator.wire.query_steps import QUERY_PREFIX
+from raytx.orchestrator.wire.step_names import QUERY_PREFIX
 
 BATCH_FLOW: Final = "raytx_batch"
 # The service of a batch's steps, and the step in the origin of its children.

@@ -15,11 +15,14 @@ from raytx.cli.options import DATA_DEFAULT, Data, Json, option
 from raytx.cli.output import EXIT_BAD, make_table, print_note, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
-from raytx.doctor.installation import examine_installation, is_without_ray
+from raytx.doctor.installation import (
+    examine_data,
+    examine_installation,
+    examine_project,
+    is_without_ray,
+)
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_app, examine_own_databases
-from raytx.doctor.project_app import examine_project
-from raytx.doctor.stored_data import examine_data
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at

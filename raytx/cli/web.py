@@ -6,6 +6,7 @@ The server keeps no access log, and never logs tokens or request bodies.
 from __future__ import annotations
 
 import gc
+import html
 import importlib.util
 import os
 import resource
@@ -13,8 +14,9 @@ import signal
 import socket
 import ssl
 import sys
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, closing
+import webbrowser
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
@@ -22,7 +24,6 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from raytx.admin.deployed import existing
-from raytx.cli.login_links import console_link, docs_link, opened_in_browser, shown_link
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_to_run, option
 from raytx.deploy.code_copy import prefer_deployed_code
 from raytx.deploy.connection.attachment import app_path_at
@@ -32,7 +33,12 @@ from raytx.orchestrator.extras import install_extra
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
-from raytx.web_safety.token_file import API_TOKEN_FILE, CONSOLE_TOKEN_FILE, AccessToken
+from raytx.web_safety.token_file import (
+    API_TOKEN_FILE,
+    CONSOLE_TOKEN_FILE,
+    AccessToken,
+    create_private_file,
+)
 
 if TYPE_CHECKING:
     from raytx.console.charts import Point
@@ -110,6 +116,8 @@ FILES_RESERVED = 256
 
 Certificate = Annotated[Path | None, option("PEM", "Serve TLS with this certificate chain.")]
 PrivateKey = Annotated[Path | None, option("PEM", "Private key of the certificate.")]
+
+OPENER_FILE = "console-link.html"
 
 
 class WebServer(NamedTuple):
@@ -531,3 +539,36 @@ def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
             err=True,
         )
     return served_max, sockets_max
+
+
+def console_link(url: str, token: AccessToken) -> str:
+    """Put the token in the fragment, which a browser sends to no server, not even as a referrer."""
+    return f"{url}#token={token.text}"
+
+
+def docs_link(url: str, token: AccessToken) -> str:
+    """Make the token the URL's password, which a browser only sends in `Authorization`."""
+    return url.replace("://", f"://raytx:{token.text}@", 1)
+
+
+def shown_link(url: str, link: str) -> str:
+    """Return the link for a terminal, and the plain URL for any output that may be a log."""
+    return link if sys.stdout.isatty() else url
+
+
+@contextmanager
+def opened_in_browser(link: str, folder: Path) -> Iterator[None]:
+    """Open a private file that leads to the link, since anyone can read a browser's arguments."""
+    opener = folder / OPENER_FILE
+    target = html.escape(link)
+    opener.unlink(missing_ok=True)
+    create_private_file(
+        opener,
+        f'<!doctype html><meta http-equiv="refresh" content="0; url={target}">'
+        f'<a href="{target}">Open the console</a>\n',
+    )
+    try:
+        webbrowser.open(opener.absolute().as_uri())
+        yield
+    finally:
+        opener.unlink(missing_ok=True)

@@ -16,7 +16,7 @@ from raytx.client.open_clients import CLIENTS
 from raytx.client.outbox import Outbox
 from raytx.deploy.connection.app_choice import needs_named_app
 from raytx.deploy.connection.attachment import Deployment, join_running
-from raytx.deploy.decimal_context import decimal_context_of
+from raytx.deploy.input_rules import decimal_context_of
 from raytx.hazards.rules import DEFAULT_RULES, HazardRules
 from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.app_code.user_code import use_decimal_context

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import sys
 import threading
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
@@ -17,7 +18,6 @@ from typing import Any, Generic, Protocol, Self, cast
 from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeVar
 
-from raytx.client.own_locks import own_transactions
 from raytx.lending.concurrency.forks import after_silent_fork
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.core.flows.progress import results_so_far
@@ -762,3 +762,32 @@ def waiting_in(stored: StoredTransaction) -> Waiting | None:
 def _waiting(transaction: str, wait: FlowWait, results: list[StepResult]) -> Waiting:
     since, until = (_EPOCH + timedelta(milliseconds=ms) for ms in (wait.since_ms, wait.until_ms))
     return Waiting(transaction, wait.event, wait.item, since, until, tuple(results), wait.events)
+
+
+def own_transactions() -> str:
+    """Describe this thread's open Django transactions, or return "".
+
+    The order runs on another connection. If it needs a row that the caller has written, each waits
+    for the other, and no database server can see that.
+    """
+    django = sys.modules.get("django.db")
+    if django is None or not sys.modules["django.conf"].settings.configured:
+        return ""
+    # Older versions cannot list the connections without loading every database's driver.
+    if sys.modules["django"].VERSION < (4, 1):
+        return ""
+    wrappers = django.connections.all(initialized_only=True)
+    holders = [_name_of(one) for one in wrappers if one.in_atomic_block and one.connection]
+    if not holders:
+        return ""
+    return (
+        f"The caller is inside a transaction on {' and '.join(holders)}, so it may itself hold a "
+        "lock that the order needs: submit from a view with @transaction.non_atomic_requests, or "
+        "in transaction.on_commit"
+    )
+
+
+def _name_of(wrapper: Any) -> str:
+    process = getattr(getattr(wrapper.connection, "info", None), "backend_pid", None)
+    name = f"Django's database {wrapper.alias!r}"
+    return f"{name} (PostgreSQL process {process})" if process else name

@@ -4,8 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raytx.actors.runtime.queries.query import query_named_by
-from raytx.client.arguments import check_size, encoded_data
-from raytx.client.array_values import plain
+from raytx.client.arguments import check_size, encoded_data, plain
 from raytx.client.query_sender import SnapshotQuery
 from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX

@@ -6,7 +6,7 @@ from contextlib import closing
 from functools import partial
 
 from raytx.client.follow import Room
-from raytx.deploy.connection.wait_reason import WaitReason
+from raytx.deploy.gateway_client import WaitReason
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE

@@ -12,8 +12,7 @@ from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from raytx.console.forms import describe_error, operator_of, reason_of
-from raytx.console.pages import Site
+from raytx.console.pages import Site, describe_error, operator_of, reason_of
 from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
 from raytx.console.security import RequestRefused
 from raytx.orchestrator.errors import ErrorCode, RaytxError, invalid_input

@@ -17,8 +17,7 @@ from starlette.responses import RedirectResponse, Response
 from raytx.admin.timeline.history import timeline
 from raytx.admin.transactions.repeated_events import describe_repeat, earlier_event
 from raytx.client.spelling import typo_in_event
-from raytx.console.forms import operator_of
-from raytx.console.pages import Site
+from raytx.console.pages import Site, operator_of
 from raytx.console.security import RequestRefused
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import (

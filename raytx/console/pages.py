@@ -4,9 +4,10 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from jinja2 import Environment
@@ -35,7 +36,6 @@ from raytx.console.connection import (
     ConsoleConnection,
 )
 from raytx.console.failures import fresh_bugs, raised_in
-from raytx.console.forms import REASON_LENGTH_MAX
 from raytx.console.queries import (
     BULK_ACTIONS,
     LIMIT_MAX,
@@ -44,18 +44,29 @@ from raytx.console.queries import (
     filters_as_typed,
     filters_of,
 )
-from raytx.console.search import matches
-from raytx.console.security import NAME_DEFAULT, Access
+from raytx.console.security import NAME_DEFAULT, Access, checked_name
 from raytx.deploy.databases.open_votes import database_reports
-from raytx.deploy.remedies import RunMode
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, aborted_remedy_of, parked_remedy_of
+from raytx.deploy.record import RunMode
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    aborted_remedy_of,
+    invalid_input,
+    parked_remedy_of,
+)
+from raytx.orchestrator.limits import has_control_characters, is_encodable
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.event_log import failed_attempts, iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.labels import checked_labels
 from raytx.orchestrator.values.redaction import as_written, redact
 from raytx.orchestrator.values.shell_words import shell_word
+from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.statuses import ActorStatus
 from raytx.web_safety.pages import templates_of
 
@@ -98,6 +109,10 @@ _TITLE_WARNINGS = {
     ConnectionState.LOST: "Unreachable · ",
 }
 _SILENT = ConnectionStatus(ConnectionState.LOST, since_ms=0, reason="it does not answer")
+
+MATCHES_MAX = 50
+
+REASON_LENGTH_MAX: Final = 500
 
 
 class Site:
@@ -600,3 +615,62 @@ def _templates() -> Environment:
     templates.filters.update(remark=remark_on)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted, order=order_of)
     return templates
+
+
+class Matches(NamedTuple):
+    """The newest matches, and the name and value of each list filter that has older ones."""
+
+    transactions: list[str]
+    more: list[tuple[str, str]]
+
+
+def matches(log: LogReader, text: str) -> Matches:
+    """An exact id or idempotency key wins. The start of an id counts only if nothing else does."""
+    if not is_encodable(text):
+        return Matches([], [])
+    if exact := (is_id(text.lower()) and log.stored(text.lower())) or log.by_key(text):
+        return Matches([exact.begun.transaction], [])
+    pages = {name: log.find(query) for name, query in _queries(log, text)}
+    attempts = {one.transaction for page in pages.values() for one in page}
+    # An order that was redriven is shown once, with its present outcome.
+    found = sorted(set(map(log.newest, attempts)), reverse=True)
+    more = [name for name, page in pages.items() if page and len(attempts) > MATCHES_MAX]
+    return Matches(found[:MATCHES_MAX] or log.named(text), more)
+
+
+def _queries(log: LogReader, text: str) -> Iterator[tuple[tuple[str, str], TransactionQuery]]:
+    yield ("key", text), TransactionQuery(key=text, limit=MATCHES_MAX + 1)
+    for name in log.label_names():
+        for value in dict.fromkeys((text, text.removeprefix(f"{name}="))):
+            # A text that is no valid label may still be a key.
+            with suppress(DefiniteError):
+                labels = dict(checked_labels({name: value}, is_search=True))
+                query = TransactionQuery(labels=labels, limit=MATCHES_MAX + 1)
+                yield ("label", f"{name}={value}"), query
+
+
+def operator_of(request: Request) -> str:
+    """Return the name in a form, and keep it for the session if the operator has changed it."""
+    known: str = request.state.user or NAME_DEFAULT
+    name = checked_name(request.state.form.get("who", known))
+    if name != known:
+        request.session["user"] = name
+        request.state.user = name
+    return name
+
+
+def reason_of(request: Request) -> str:
+    reason = " ".join(request.state.form.get("reason", "").split())
+    if not reason or len(reason) > REASON_LENGTH_MAX or has_control_characters(reason):
+        raise invalid_input(
+            f"Enter a reason of 1 to {REASON_LENGTH_MAX} characters, without control characters"
+        )
+    return reason
+
+
+def describe_error(error: RaytxError) -> str:
+    """Say either that a failed action was not done, or that it may have been."""
+    message = redact(error.message).removeprefix("nothing was done: ").rstrip(".")
+    if isinstance(error, IndefiniteError):
+        return f"It may have been done, so check the Actions page: {message} ({error.code})."
+    return f"Nothing was done. {message[:1].upper()}{message[1:]} ({error.code})."

@@ -13,8 +13,7 @@ from starlette.responses import RedirectResponse, Response
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.operator import Selection
 from raytx.admin.redrive import READERS_WARNING, RedriveResult, ResultGroup, grouped
-from raytx.console.forms import describe_error, operator_of, reason_of
-from raytx.console.pages import Site
+from raytx.console.pages import Site, describe_error, operator_of, reason_of
 from raytx.console.queries import Filters, action_filters_of
 from raytx.console.security import NAME_DEFAULT, RequestRefused
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS, check_include

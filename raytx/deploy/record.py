@@ -1,19 +1,28 @@
-"""Reads a deployment's record, which tells other processes the deployment's state and actors."""
+"""Reads a deployment's record, which tells other processes the deployment's state and actors.
+
+The record also names the recent releases, and shows which commands a remedy should advise.
+"""
 
 import threading
 import time
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from importlib.util import find_spec
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from raytx.deploy.reloads.releases import following
-from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
 from raytx.orchestrator.storage.owner_lock import DEV_LOCK, is_in_development
-from raytx.orchestrator.storage.place import UNCONFIRMED, Definitions, DeploymentRecord, Place
+from raytx.orchestrator.storage.place import (
+    UNCONFIRMED,
+    Definitions,
+    DeployedRelease,
+    DeploymentRecord,
+    Place,
+)
 from raytx.orchestrator.storage.processes import is_local
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.statuses import SentStatus, status_fields
@@ -31,6 +40,8 @@ UNCONFIRMED_S_MAX = 10.0
 POLL_S = 0.05
 
 T = TypeVar("T")
+
+RELEASES_MAX: Final = 20
 
 
 class RecordWatch:
@@ -213,3 +224,80 @@ def _wait_for_restart(place: Place) -> None:
         raise unreachable_error(
             f"the app on {place.data} is not running: the terminal of `raytx dev` says why"
         )
+
+
+class RunMode(Enum):
+    """How a deployment runs, and the parts of remedies that depend on it."""
+
+    ON_RAY = auto()
+    # `raytx up --in-process`
+    ONE_PROCESS = auto()
+    # `connect(..., in_process=True)`, or `raytx dev`
+    IN_PROGRAM = auto()
+
+    @classmethod
+    def of(cls, record: DeploymentRecord | None) -> "RunMode":
+        """Return the mode of the latest run or, before the first, the default."""
+        if record is None:
+            return cls.ON_RAY
+        if record.in_process:
+            return cls.IN_PROGRAM
+        return cls.ONE_PROCESS if record.in_one_process else cls.ON_RAY
+
+    @property
+    def up(self) -> str:
+        """The command that starts such a deployment, and that can work on this machine."""
+        is_plain = self is not RunMode.ONE_PROCESS and find_spec("ray") is not None
+        return "raytx up" if is_plain else "raytx up --in-process"
+
+    @property
+    def restart(self) -> str:
+        if self is RunMode.ON_RAY:
+            return "run `raytx down` and then `raytx up`"
+        return "restart the program" if self is RunMode.IN_PROGRAM else f"restart `{self.up}`"
+
+    @property
+    def deploy(self) -> str:
+        """How to run changed code, for a deployment without replicas."""
+        return "run `raytx reload`" if self is RunMode.ON_RAY else self.restart
+
+    def log_of(self, *roles: str) -> str:
+        """Say where the events of these actors are."""
+        if self is RunMode.ON_RAY:
+            return " and ".join(f"logs/{role}-*.jsonl" for role in roles)
+        if self is RunMode.IN_PROGRAM:
+            return "logs/in-process-*.jsonl"
+        return f"the standard error of `{self.up}`"
+
+
+def following(
+    before: Definitions | None, previous_code: str, new: Definitions, now_ms: int
+) -> list[DeployedRelease]:
+    """Return the history once `new` serves. A restart of the same code is no deploy."""
+    latest = DeployedRelease(new.code, new.source, now_ms)
+    if before is None or before.app != new.app:
+        return [latest]
+    history = before.releases
+    if not history:
+        # A record that a release up to 0.6.0 stored has no history.
+        is_return = bool(previous_code) and new.code == previous_code and new.code != before.code
+        source = new.source if before.source is None else before.source
+        history = [DeployedRelease(new.code, new.source, deployed_ms=0)] if is_return else []
+        history.append(DeployedRelease(before.code, source, deployed_ms=0))
+    return (
+        history if history[-1].identity == latest.identity else [*history, latest][-RELEASES_MAX:]
+    )
+
+
+def may_return_to(history: Sequence[DeployedRelease], release: DeployedRelease) -> bool:
+    """Whether a release is neither running, nor was ever replaced by one that had preceded it."""
+    lineage: list[tuple[str, str | None]] = []
+    for identity in (one.identity for one in history):
+        if identity not in lineage:
+            lineage.append(identity)
+            continue
+        kept = lineage.index(identity) + 1
+        if release.identity in lineage[kept:]:
+            return False
+        del lineage[kept:]
+    return release.identity in lineage[:-1]

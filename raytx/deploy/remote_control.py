@@ -98,7 +98,7 @@ def _remove_actors(record: DeploymentRecord) -> bool:
     names = (process.info["name"] for process in psutil.process_iter(["name"]))
     if not record.address or "raylet" not in names:
         return False
-    from raytx.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
+    from raytx.deploy.processes.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
 
     try:
         remove_actors(record)

@@ -12,15 +12,15 @@ from typing import BinaryIO, NamedTuple
 
 import msgspec
 
-from raytx.deploy.connection.gateway_client import ask
+from raytx.deploy.gateway_client import ask
+from raytx.deploy.processes import guardian
 from raytx.deploy.processes.child_process import Child, python_path, read_result, start_child
 from raytx.deploy.processes.foreground import Foreground
 from raytx.deploy.processes.leftovers import clean_up, may_be_of_original, may_have_left_actors
 from raytx.deploy.processes.log_rotation import supervisor_log
+from raytx.deploy.processes.ray_environment import supervisor_environment
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import KILL_S_MAX, STOP_S_MAX, poll, refuse_other_container
-from raytx.deploy.supervisor import guardian
-from raytx.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.app_code.import_path import import_path, named_import_path
 from raytx.orchestrator.application.app import not_importable
 from raytx.orchestrator.definitions.settings import Settings
@@ -35,7 +35,7 @@ from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, directory_errors
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_alive, is_local
 from raytx.orchestrator.storage.system import require_ray_support
-from raytx.orchestrator.telemetry.output_link import OUTPUT_SOCKET
+from raytx.orchestrator.telemetry.event_log import OUTPUT_SOCKET
 
 USERS_S_MAX = 2.0
 _TAIL_LINES = 5
@@ -180,7 +180,7 @@ def bring_down(
 
 
 def _remove_actors(place: Place, last: DeploymentRecord) -> None:
-    from raytx.deploy.supervisor import ray_head  # noqa: PLC0415 - Ray takes a second to import
+    from raytx.deploy.processes import ray_head  # noqa: PLC0415 - Ray takes a second to import
 
     try:
         with ExitStack() as stack:

@@ -7,13 +7,13 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
+from raytx.deploy.processes.ray_head import exposure_warnings, join, leave
 from raytx.deploy.supervisor.launcher import (
     describe_problems,
     node_problems,
     nodes_with,
     run_on_nodes,
 )
-from raytx.deploy.supervisor.ray_head import exposure_warnings, join, leave
 from raytx.doctor import Diagnosis, Health
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import RaytxError

@@ -1,10 +1,14 @@
-"""Checks which of raytx's two distributions are installed."""
+"""Checks what is installed and deployed: raytx's distribution, the data and the project's app."""
 
 from collections.abc import Iterator
 
 from raytx.doctor import Diagnosis, Health
+from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.extras import FULL, SLIM, is_installed
+from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.system import has_ray
+from raytx.orchestrator.values.shell_words import shell_word
 
 
 def is_without_ray() -> bool:
@@ -19,3 +23,21 @@ def examine_installation() -> Iterator[Diagnosis]:
         yield Diagnosis("installation", Health.WARN, found, do)
     elif is_without_ray():
         yield Diagnosis("installation", Health.OK, f"{SLIM}, for `raytx up --in-process`")
+
+
+def examine_project(place: Place, app: str) -> list[Diagnosis]:
+    """Point out a project's app that has not been checked, because it is not deployed yet."""
+    if not app or place.record() is not None:
+        return []
+    found = "not deployed yet, so its databases and web services were not checked"
+    return [Diagnosis("app", Health.WARN, found, f"add --app {shell_word(app)}")]
+
+
+def examine_data(place: Place) -> list[Diagnosis]:
+    """Report the version and the data format of existing data."""
+    try:
+        if place.manifest() is None:
+            return []
+        return [Diagnosis("data", Health.OK, f"last run by {data_version(place).describe()}")]
+    except RaytxError as error:
+        return [Diagnosis("data", Health.BAD, error.message, "see docs/how-to/troubleshoot.md")]

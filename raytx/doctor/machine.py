@@ -438,7 +438,7 @@ class Machine:
     def starts_ray(self) -> float:
         """Start and stop a private head; return the seconds that the start took."""
         require_ray_support()
-        from raytx.deploy.supervisor.ray_head import leave, open_head  # noqa: PLC0415 - Ray takes a second to import
+        from raytx.deploy.processes.ray_head import leave, open_head  # noqa: PLC0415 - Ray takes a second to import
 
         began_s = time.monotonic()
         with tempfile.TemporaryDirectory(prefix="raytx-doctor-") as place:

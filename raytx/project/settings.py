@@ -5,14 +5,14 @@ import tomllib
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import date, datetime
+from datetime import UTC, date, datetime, time
 from pathlib import Path
 from typing import Any, Final
 
 from raytx.orchestrator.app_code.django_setup import PYPROJECT as PYPROJECT
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
-from raytx.project.dates import EXPECTED_DATE, parse_now
+from raytx.orchestrator.values.time_forms import read_iso
 from raytx.project.env_file import ENV_FILE
 
 _KEYS: Final = (
@@ -28,6 +28,13 @@ _KEYS: Final = (
 _OTHER_KEYS: Final = ("in_process", "test_now", "test_ordinary_role")
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 _MODULE: Final = re.compile(r"(?!.*\.py$)\w+(\.\w+)*")
+
+TODAY: Final = "today"
+_YEARS: Final = range(1971, 3000)
+EXPECTED_DATE: Final = (
+    f'must be "{TODAY}", a date such as 2027-03-01, or a time such as 2027-03-01T09:30+01:00, in '
+    f"the years {_YEARS[0]} to {_YEARS[-1]}"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -182,3 +189,17 @@ def _listed(value: object) -> list[Any]:
 
 def _mistake(file: Path, key: str, problem: str) -> DefiniteError:
     return config_error(f"{file}: `{key}` under [tool.raytx] {problem}")
+
+
+def parse_now(text: str) -> datetime | None:
+    """Return None if the text is invalid. A date means its midnight, and the default is UTC."""
+    if text == TODAY:
+        return datetime.combine(datetime.now(UTC), time(), UTC)
+    found = read_iso(text)
+    if found is None or found.year not in _YEARS:
+        return None
+    return found.replace(tzinfo=found.tzinfo or UTC, microsecond=0).astimezone(UTC)
+
+
+def format_now(now: datetime) -> str:
+    return f"{now:%Y-%m-%dT%H:%M:%S}".removesuffix("T00:00:00")

@@ -20,7 +20,9 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from raytx.admin.action_results import ActionStatus
 from raytx.admin.deployed import open_log
+from raytx.admin.operator import Operator
 from raytx.admin.transactions.listed import LISTED_BYTES_MAX
 from raytx.client import json_forms
 from raytx.client.client import Client
@@ -48,9 +50,9 @@ from raytx.orchestrator.values.json_documents import exact_input, with_shortest_
 from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire import trace_context
-from raytx.orchestrator.wire.ids import input_fingerprint
+from raytx.orchestrator.wire.ids import input_fingerprint, is_id
 from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.serve import redrives, requests
+from raytx.serve import requests
 from raytx.serve.access import HttpAccess, prefix_middleware
 from raytx.serve.changes import change_page
 from raytx.serve.documents import (
@@ -107,6 +109,9 @@ _ABOUT_THE_KEY: Final = (
     ErrorCode.KEY_ABORTED,
 )
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
+
+# These refusals pass by themselves, or when an operator resumes the flow.
+_PASSING = (ErrorCode.PAUSED, ErrorCode.DRAINING, ErrorCode.UNAVAILABLE, ErrorCode.DISK_FULL)
 
 
 def create_app(
@@ -419,9 +424,9 @@ class HttpApi:
         return _answer(request, found, HTTPStatus.OK)
 
     async def _redrive(self, request: Request, caller: Caller) -> Response:
-        who = redrives.operator_of(caller)
+        who = operator_of(caller)
         await self._require_for_transaction(request, caller, "redrive")
-        redriven = await redrives.redrive(self._client, request, who, ANSWER_S_MAX)
+        redriven = await redrive(self._client, request, who, ANSWER_S_MAX)
         return _answer(request, redriven, HTTPStatus.ACCEPTED)
 
     async def _signal(self, request: Request, caller: Caller) -> Response:
@@ -707,3 +712,30 @@ async def _no_such_address(_: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     detail = "the HTTP API has no route for this path and method: see /docs"
     return problem(error.status_code, "", detail, headers=error.headers)
+
+
+def operator_of(caller: Caller) -> str:
+    """Return the token's name. A caller without one has every other right, but not this one."""
+    if caller.token is None:
+        problem = "a redrive needs a named token with the right `redrive`"
+        raise RequestError(HTTPStatus.FORBIDDEN, problem, "Authorization", ErrorCode.FORBIDDEN)
+    return caller.token.name
+
+
+async def redrive(client: Client, request: Request, who: str, timeout_s: float) -> Redriven:
+    reason, include = requests.redrive_of(request)
+    # An operator may also give a key, but the caller's right was checked for an id.
+    transaction = request.path_params["transaction"]
+    if not is_id(transaction):
+        raise invalid_input("transaction: must be an id of 32 hexadecimal digits", "transaction")
+    (result,) = await asyncio.to_thread(
+        Operator(client, timeout_s).redrive, [transaction], who=who, reason=reason, include=include
+    )
+    if result.done is ActionStatus.DONE:
+        return Redriven(transaction=result.redriven_as, redrive_of=result.transaction)
+    if result.done is ActionStatus.UNKNOWN:
+        raise IndefiniteError(ErrorCode.UNREACHABLE, f"{result.message}: it is safe to repeat")
+    if result.code == ErrorCode.UNKNOWN:
+        raise DefiniteError(result.code, result.message)
+    status = HTTPStatus.SERVICE_UNAVAILABLE if result.code in _PASSING else HTTPStatus.CONFLICT
+    raise RequestError(status, result.message, code=result.code)

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, step, wait
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
-from raytx.orchestrator.storage import long_flows
+from raytx.orchestrator.storage import sql_tables
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.transaction_log.event_timing import EVENTS_MAX
+from raytx.orchestrator.transaction_log.append import EVENTS_MAX
 from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
 from raytx.orchestrator.wire.log_messages import DueRequest
 from raytx.orchestrator.wire.messages import FlowWait
@@ -110,8 +110,8 @@ def test_an_event_does_not_read_the_earlier_records_of_a_long_flow(log, monkeypa
     (txn,) = log.sleepers(1)
     log.append(*(event(txn, item=str(number)) for number in range(200)))
     log.append(event(txn, item="warms the cache"))
-    decoded = Mock(wraps=long_flows.decode_record)
-    monkeypatch.setattr(long_flows, "decode_record", decoded)
+    decoded = Mock(wraps=sql_tables.decode_record)
+    monkeypatch.setattr(sql_tables, "decode_record", decoded)
     sent = event(txn, b"no", item="7"), event(txn, b"no", item="warms the cache"), event(txn)
     assert [log.says(one) for one in sent] == [["CONFLICT"], ["CONFLICT"], ["STORED"]]
     assert log.due() == [txn]

@@ -11,6 +11,7 @@ from itertools import combinations
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
+import raytx.deploy
 import raytx.testing
 from raytx.orchestrator.core.policy.verdicts import AnyVerdict
 
@@ -115,10 +116,9 @@ SCRATCH_LAYERS = (
 )
 CONTRACT_LAYERS = (
     *("report", "suspicions", "side_effects", "events", "harness", "rules"),
-    *("forked", "provider_calls", "databases", "repeated_calls", "lost_follow_ups"),
-    *("flows", "subflows", "locked_rows", "failing_steps"),
-    *("slow_patterns", "clean_run", "reruns", "undos", "direct_undos", "rival_orders"),
-    *("earlier_holds", "branch", "further_runs", "further_samples", "check"),
+    *("provider_calls", "databases", "flows", "subflows", "slow_patterns", "clean_run"),
+    *("undos", "direct_undos", "rival_orders"),
+    *("branch", "further_runs", "further_samples", "check"),
 )
 SIMULATION_LAYERS = (
     *("seeded_random", "fault_options", "decoders", "layers", "workload", "horizon"),
@@ -132,8 +132,13 @@ TESTING_LAYERS = (
     *("private_databases", "temporary_servers"),
     *("contract", *(f"contract.{name}" for name in CONTRACT_LAYERS)),
     *("simulation", *(f"simulation.{name}" for name in SIMULATION_LAYERS)),
-    *("race_check", "finding_texts", "denials", "tick_examples"),
-    *("run_all", "untested", "run_report"),
+    *("race_check", "finding_texts", "run_all", "run_report"),
+)
+# The package's docstring lists its parts in their order.
+DEPLOY_LAYERS = tuple(
+    name
+    for names in re.findall(r"^- (.*?): ", raytx.deploy.__doc__, re.MULTILINE)
+    for name in re.findall(r"\w+", names)
 )
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
@@ -178,7 +183,9 @@ LAYERS = (
     "actors.database_service",
     "actors.web_service",
     "django_orm",
+    # A part of `deploy` that is not listed can import no other.
     "deploy",
+    *(f"deploy.{name}" for name in DEPLOY_LAYERS),
     "doctor",
     "client",
     "orchestrator",
@@ -259,7 +266,7 @@ TEXT_METHODS = frozenset(
 PATTERN_METHODS = frozenset({"match", "fullmatch", "search", "findall"})
 PATCHES = PurePosixPath("raytx/lending/patches.py")
 # This script runs before raytx can be imported.
-RAY_WORKER = PurePosixPath("raytx/deploy/supervisor/ray_worker.py")
+RAY_WORKER = PurePosixPath("raytx/deploy/processes/ray_worker.py")
 # Python means these to be assigned.
 SETTINGS_OF_PYTHON = frozenset({"sys.argv", "sys.path", "sys.stdout", "sys.stderr"})
 MODULE_FINDERS = frozenset({"import_module", "resolve_name", "sys.modules.get"})

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from raytx.cli.example_projects import EXAMPLES
+from raytx.cli.new import EXAMPLES
 from raytx.orchestrator.extras import LEFT_OUT_OF_SLIM
 from release.distributions import ROOT, build, checkout
 import os

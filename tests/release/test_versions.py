@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import raytx
-from raytx.doctor.stored_data import examine_data
+from raytx.doctor.installation import examine_data
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.migrations.formats import (
     DIRECTORY_FORMATS,

@@ -26,7 +26,7 @@ def contender(postgres_url, monkeypatch):
     for name in ("lease.RENEW_S", "lease.LEASE_S", "presence.SILENT_S"):
         monkeypatch.setattr(f"raytx.orchestrator.storage.postgres.{name}", 3_600.0)
     monkeypatch.setattr("raytx.deploy.replicas.election.WRITE_S_MAX", 3_600.0)
-    monkeypatch.setattr("raytx.deploy.replicas.predecessor.REPEAT_S", 0.0)
+    monkeypatch.setattr("raytx.deploy.replicas.election.REPEAT_S", 0.0)
     with ExitStack() as stack:
         yield lambda *answers, url=postgres_url, **options: stack.enter_context(
             Contender(url, *answers, **options)

@@ -7,8 +7,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from raytx import App
-from raytx.deploy.replicas.election import Ballot, Candidate
-from raytx.deploy.replicas.predecessor import end_sessions_of
+from raytx.deploy.replicas.election import Ballot, Candidate, end_sessions_of
 from raytx.deploy.replicas.reach import Reach
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.storage.engines import place_at

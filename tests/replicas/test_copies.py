@@ -109,7 +109,7 @@ def test_nothing_in_a_copy_leads_to_the_original(
     with (
         patch.object(remote_control, "LEASE_S", 0),
         patch("psutil.process_iter", return_value=[Mock(info={"name": "raylet"})]),
-        patch("raytx.deploy.supervisor.ray_head.join") as join,
+        patch("raytx.deploy.processes.ray_head.join") as join,
     ):
         bring_down(copy)
     assert (supervisor.poll(), join.called, copy.running()) == (None, False, None)

@@ -6,8 +6,8 @@ from pathlib import Path
 from zipfile import ZipFile
 
 from raytx.deploy.code_copy import CodeCopier, entries_of, fetch_code, pack_code
+from raytx.deploy.processes.ray_worker import HEAD_PREFIX
 from raytx.deploy.replicas.folder import ReplicaFolder
-from raytx.deploy.supervisor.ray_worker import HEAD_PREFIX
 from raytx.orchestrator.storage.engines import place_at
 
 

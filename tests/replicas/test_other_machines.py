@@ -15,7 +15,7 @@ from raytx import connect
 from raytx.admin.health.deployment_rules import standbys
 from raytx.admin.health.observation import Observed
 from raytx.cli.main import cli
-from raytx.deploy.connection import gateway_client
+from raytx.deploy import gateway_client
 from raytx.deploy.databases.settle import free_rows
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc.framing import encode

@@ -12,7 +12,7 @@ from polling import until
 from postgres_storage.pgbouncer import pgbouncer
 from raytx import App, DatabaseService
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.deploy.replicas import predecessor
+from raytx.deploy.replicas import election
 from raytx.deploy.replicas.election import Ballot
 from raytx.orchestrator.storage import connection_limit
 from raytx.orchestrator.storage.postgres import lease
@@ -44,7 +44,7 @@ def shop(own_server, contender):
 @pytest.fixture
 def events():
     found = []
-    with patch.object(predecessor, "log_event", lambda name, **_: found.append(name)):
+    with patch.object(election, "log_event", lambda name, **_: found.append(name)):
         yield found
 
 

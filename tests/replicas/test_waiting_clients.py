@@ -9,10 +9,10 @@ import pytest
 
 from polling import WAIT_S, until
 from raytx import connect
+from raytx.deploy import gateway_client
 from raytx.deploy.code_copy import copy_code
-from raytx.deploy.connection import gateway_client
 from raytx.deploy.connection.attachment import import_deployed
-from raytx.deploy.connection.wait_reason import WaitReason
+from raytx.deploy.gateway_client import WaitReason
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import stopped

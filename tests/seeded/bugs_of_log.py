@@ -311,7 +311,7 @@ LOG: Final = (
         "the sender is told that an event arrived which no wait gets",
         (
             Edit(
-                "raytx.orchestrator.transaction_log.event_timing:untimely_answer",
+                "raytx.orchestrator.transaction_log.append:untimely_answer",
                 "if _is_late(flow, event):",
                 "if False:",
             ),

@@ -34,7 +34,7 @@ SUBFLOWS: Final = (
         "the log accepts a late try of `do`, which nobody undoes",
         (
             Edit(
-                "raytx.orchestrator.transaction_log.subflows:is_awaited",
+                "raytx.orchestrator.transaction_log.append:is_awaited",
                 "if parent.ended_ms or parent.flow is None:\n        return False",
                 "return True",
             ),

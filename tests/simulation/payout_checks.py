@@ -12,9 +12,9 @@ from raytx.orchestrator.core.state.states import RunState
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.wire.messages import ActKind, Command, Kind, Redrive
-from raytx.orchestrator.wire.pivots import is_pivot
 from raytx.orchestrator.wire.records import Decision, StoredTransaction
 from raytx.orchestrator.wire.replacements import plain_name
+from raytx.orchestrator.wire.step_names import is_pivot
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard

@@ -11,7 +11,7 @@ from .lending.app_errors import whole_stack
 from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.loan import Loan, SentStatement
 from .lending.statements import Effect
-from .request_hazards import RequestHazards
+from .reports import RequestHazards
 
 _DISCARDED: Final = (
     "{} has written to {}, and raytx discards the writes of such a request: if the flow relies "

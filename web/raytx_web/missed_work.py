@@ -17,7 +17,7 @@ from .footprint import table_counts, tables_changed
 from .hazards.rules import Hazard
 from .lending.drivers.psycopg_names import DatabaseError, TransactionStatus
 from .lending.watched_threads import LISTENER
-from .request_hazards import RequestHazards
+from .reports import RequestHazards
 
 # The deferred triggers of the written tables, each with the code that it may run.
 _PENDING: Final = """

@@ -3,11 +3,14 @@
 import logging
 import sysconfig
 import traceback
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from .envelope import Envelope
 from .hazards.rules import Hazard, tagged
+from .lending.app_errors import HazardError
 
 LOGGER: Final = logging.getLogger("raytx_web")
 WARNINGS_MAX: Final = 20
@@ -57,3 +60,24 @@ class Warnings:
 @lru_cache(1_000)
 def warn_once(text: str) -> None:
     LOGGER.warning("%s", text)
+
+
+@dataclass(frozen=True, slots=True)
+class RequestHazards:
+    """Refuses the hazards that show only after a request, as far as its envelope asks for that."""
+
+    _envelope: Envelope
+    _warnings: Warnings
+
+    def meet(
+        self, hazard: Hazard, place: str, text: str, stack: traceback.StackSummary | None = None
+    ) -> None:
+        """`place` tells the occurrences of a hazard apart, and `stack` leads to the app's line."""
+        if hazard not in self._envelope.refuses:
+            line = app_line(stack) if stack else ""
+            self._warnings.add_hazard(hazard, place + line, text + line)
+            return
+        error = HazardError(text)
+        error.stack = stack or traceback.StackSummary()
+        error.ending = self._envelope.rules.how_to_allow(hazard)
+        raise error

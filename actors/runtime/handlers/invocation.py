@@ -23,7 +23,7 @@ from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.pivots import is_pivot, pivot_method
+from raytx.orchestrator.wire.step_names import is_pivot, pivot_method
 
 RETURN_REFUSED: Final = "a handler refuses with `return Refused(code)`, and cannot raise"
 _NO_RESULTS: Final = (Refused, NotYet)

@@ -24,7 +24,7 @@ from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.comparison import fields_of, is_record
 from raytx.orchestrator.values.plain import SCALARS, parts_of
 from raytx.orchestrator.values.value_types import packed_natively
-from raytx.orchestrator.wire.query_steps import is_query
+from raytx.orchestrator.wire.step_names import is_query
 
 _CONTAINERS: Final = (dict, list, set, tuple, bytearray)
 _OWN_MODULES: Final = (__name__, State.__module__, Mapping.__module__)

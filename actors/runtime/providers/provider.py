@@ -13,7 +13,7 @@ from raytx.actors.runtime.providers.call_errors import (
 )
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.orchestrator.core.load.circuit_breaker import PROBES, QUIET_PROBES, Breaker, BreakerState
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.statuses import BreakerReport
 

@@ -19,11 +19,11 @@ from time import monotonic
 from traceback import StackSummary
 from typing import Any, Final
 
-from raytx.actors.runtime.handlers.django_threads import (
+from raytx.actors.runtime.handlers.handler_threads import (
+    HANDLER_THREADS,
     as_django_request,
     close_broken_django_connections,
 )
-from raytx.actors.runtime.handlers.handler_threads import HANDLER_THREADS
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.lending.concurrency.forks import after_fork
 from raytx.lending.concurrency.thread_stacks import stack_of

@@ -2,14 +2,22 @@
 
 import asyncio
 import selectors
+import sys
+import threading
+import time
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar, TypeVarTuple
+from types import FrameType
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 from raytx.actors.runtime.handlers.handler_threads import HANDLER_THREADS
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
-from raytx.actors.runtime.under_test.taking_turns import run_in_turns
 from raytx.orchestrator.application.app_loop import as_running
+from raytx.orchestrator.rpc.late_executor import settle
+
+# A handler that has not given way after this time probably needs a lock of the other one.
+TURN_S_MAX: Final = 1.0
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -62,3 +70,33 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self._overlaps = overlaps
         with blocked_in_process():
             return self.run_until_complete(work)
+
+
+async def run_in_turns(handler: Callable[[], T]) -> T:
+    """Let the plain handlers of a simulation overlap, in an order that every run repeats.
+
+    Each handler has a thread, but only one thread runs at a time. It gives way at each
+    `time.sleep`, as an `async def` handler does at each `await`.
+    """
+    outcome: Future[T] = Future()
+    may_run = threading.Semaphore(0)
+    has_stopped = threading.Semaphore(0)
+
+    def give_way(_frame: FrameType, event: str, function: object) -> None:
+        if event == "c_call" and function is time.sleep:
+            has_stopped.release()
+            may_run.acquire()
+
+    def run() -> None:
+        sys.setprofile(give_way)
+        settle(outcome, handler)
+        has_stopped.release()
+
+    threading.Thread(target=run, daemon=True).start()
+    while True:
+        is_stopped = has_stopped.acquire(timeout=TURN_S_MAX)
+        if outcome.done():
+            return outcome.result()
+        await asyncio.sleep(0)
+        if is_stopped:
+            may_run.release()

@@ -26,7 +26,7 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
 from raytx.orchestrator.wire.sends import OWN_SERVICE
-from raytx.orchestrator.wire.turns import TURNS
+from raytx.orchestrator.wire.step_names import TURNS
 
 # The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
 BACKLOG_REMINDERS_PER_S = 50

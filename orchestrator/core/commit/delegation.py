@@ -3,7 +3,7 @@
 The decision travels with the decider's seal, once every other vote is durable, and is stored in the
 receipt. Until the decider answers, the flow counts as deciding, so nothing aborts it, reruns it or
 releases its other votes. Everything else then waits as usual, until the log has a copy of the
-decision; see `seal_order`. If the shard dies before that, its successor asks the decider; see
+decision; see `SealOrder`. If the shard dies before that, its successor asks the decider; see
 `in_doubt`.
 """
 

@@ -36,7 +36,7 @@ from raytx.orchestrator.wire.records import (
     Part,
     StoredTransaction,
 )
-from raytx.orchestrator.wire.turns import TURNS, is_turn
+from raytx.orchestrator.wire.step_names import TURNS, is_turn
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:

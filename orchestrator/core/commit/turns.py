@@ -17,8 +17,7 @@ from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.query_steps import is_query
-from raytx.orchestrator.wire.turns import TURNS
+from raytx.orchestrator.wire.step_names import TURNS, is_query
 
 
 @dataclass(eq=False)

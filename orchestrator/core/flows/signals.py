@@ -38,8 +38,8 @@ from raytx.orchestrator.values.notes import same_content, without_notes
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import NO_FIELDS, SignalRequest
-from raytx.orchestrator.wire.pivots import END_OF_SERIES
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, StoredTransaction
+from raytx.orchestrator.wire.step_names import END_OF_SERIES
 
 # After an event has been held this long, the shard asks the sender to resend it. This avoids
 # holding events for senders that have disconnected.

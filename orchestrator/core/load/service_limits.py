@@ -11,7 +11,7 @@ from raytx.orchestrator.core.effects import LogEvent
 from raytx.orchestrator.core.load.circuit_breaker import Breaker, BreakerState
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import ServiceLoad, StepProgress
-from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
+from raytx.orchestrator.definitions.settings import ServiceLimitsPolicy
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryBudget, RetryPolicy, spread_ms
 from raytx.orchestrator.wire.messages import Kind

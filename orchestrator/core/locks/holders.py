@@ -35,7 +35,7 @@ class Holders:
         if txn is None:
             self._absent[transaction] = None
         # A decided flow's holds are about to end, and a victim reports its own as gone; see
-        # `heirs`.
+        # `held_keys`.
         if txn is None or txn.decided is not None or txn.holds.heir_wait is not None:
             return Holder(transaction)
         is_parked = txn.trouble.fault is not None or views.is_parked(txn)

@@ -4,17 +4,20 @@
 shard follows its waits from holder to holder, and asks other shards about their transactions.
 
 Nothing here is logged. Services repeat their wounds for as long as an older transaction waits.
+
+This module also finds the deadlocks in a graph of transactions that wait for each other. Each wait
+names one holder, or several of which any would do, as for a database's connections. A transaction
+that is missing from the graph waits for nothing, as far as is known.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
-from raytx.orchestrator.core.locks.wait_graph import Graph, deadlocks, follow_waits
 from raytx.orchestrator.core.policy import locks
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.execution import Execution
@@ -26,6 +29,8 @@ from raytx.orchestrator.wire.messages import A_CONNECTION, Inquiry, LockWait, Wa
 REVIEW_MS: Final = 25
 # A serializable service names a waiter's new holder only if asked, which happens this often.
 REFRESH_MS: Final = 250
+
+Graph = Mapping[str, Waiter]
 
 
 @dataclass(slots=True)
@@ -176,3 +181,50 @@ def _holders_of(lock: LockWait) -> tuple[str, ...]:
 def _conditions_of(execution: Execution) -> Iterator[tuple[str]]:
     for progress in execution.unsettled:
         yield from ((ahead,) for ahead in progress.vote.after)
+
+
+def follow_waits(starts: Iterable[str], find: Callable[[str], Waiter | None]) -> dict[str, Waiter]:
+    """Return the waiters among these transactions, and all waiters that they depend on."""
+    found: dict[str, Waiter] = {}
+    pending = list(dict.fromkeys(starts))
+    seen = set(pending)
+    while pending:
+        if (waiter := find(pending.pop())) is None:
+            continue
+        found[waiter.transaction] = waiter
+        new = [holder for holder in _awaited_by(waiter) if holder not in seen]
+        seen.update(new)
+        pending += new
+    return found
+
+
+def deadlocks(graph: Graph) -> list[list[Waiter]]:
+    """Return the members of each deadlock, without those that only wait behind one."""
+    stuck = _stuck(graph)
+    reached = {
+        name: follow_waits(_awaited_by(waiter), stuck.get).keys() for name, waiter in stuck.items()
+    }
+    # If a cycle also depends on another cycle, then ending that one may be enough.
+    closed = {
+        tuple(sorted(others))
+        for name, others in reached.items()
+        if all(name in reached[other] for other in others)
+    }
+    return [[stuck[name] for name in members] for members in sorted(closed)]
+
+
+def _stuck(graph: Graph) -> dict[str, Waiter]:
+    """Keep the waiters that have a wait whose holders are all stuck too."""
+    stuck = dict(graph)
+    while moving := [name for name, waiter in stuck.items() if not _is_blocked(waiter, stuck)]:
+        for name in moving:
+            del stuck[name]
+    return stuck
+
+
+def _is_blocked(waiter: Waiter, stuck: Graph) -> bool:
+    return any(holders and all(one in stuck for one in holders) for holders in waiter.waits)
+
+
+def _awaited_by(waiter: Waiter) -> Iterable[str]:
+    return dict.fromkeys(holder for holders in waiter.waits for holder in holders)

@@ -10,12 +10,19 @@ from raytx.orchestrator.core.flows import abandoned_steps
 from raytx.orchestrator.core.flows.moves import Commit, Next, Send
 from raytx.orchestrator.core.flows.step_answers import flow_of
 from raytx.orchestrator.core.flows.what_if import is_certain
-from raytx.orchestrator.core.policy import loss_rules
-from raytx.orchestrator.core.policy.loss_rules import Evidence, Permission, permits
+from raytx.orchestrator.core.policy import loss_rules, pivots
+from raytx.orchestrator.core.policy.loss_rules import (
+    Evidence,
+    Permission,
+    on_doubted_commit,
+    permits,
+)
 from raytx.orchestrator.core.policy.pivots import why_not_instead
 from raytx.orchestrator.core.policy.verdicts import ParkOrder
-from raytx.orchestrator.core.recovery import lost_pivots
+from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck
 from raytx.orchestrator.core.recovery.served_requests import may_send
+from raytx.orchestrator.core.state.states import Phase, RunState
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.definition import Definition
 
@@ -29,7 +36,7 @@ class LostFlows:
         newest: Mapping[str, Definition],
         external: Collection[tuple[str, str]],
     ) -> None:
-        self.delays_pivot = partial(lost_pivots.delays, protocol)
+        self.delays_pivot = partial(delays, protocol)
         self._call = protocol.call
         self._decisions = protocol.decisions
         self._newest = newest
@@ -91,3 +98,40 @@ def _must_keep(txn: Transaction, step: str, *, is_refused: bool, may_be_misnamed
     is_new_refusal = is_refused and step not in txn.lost_run.earlier_steps
     action = Permission.DROP_NEW_REFUSAL if is_new_refusal else Permission.DROP_CALL
     return step in txn.lost_run.served or not permits(evidence, action)
+
+
+def delays(protocol: TwoPhaseCommit, txn: Transaction, progress: StepProgress) -> bool:
+    """Return True if the pivot is sent only once the databases have been asked.
+
+    Other steps are checked before the decision, because they can be undone. A pivot is checked
+    before it is sent. If its order is in doubt, the age of its key counts from the lost run. A new
+    order may repeat a lost one, which the receipts in its databases would show.
+    """
+    receipts = protocol.receipts
+    lost_run = txn.lost_run
+    if lost_run.is_in_doubt:
+        staged_ms = flow_of(txn).records.stages[-1].at_ms
+        lost_run.earliest_call_ms = min(staged_ms, receipts.lost_since_ms or txn.begun.began_ms)
+    # Work that the log itself begins again is in doubt from its start.
+    is_known = lost_run.has_no_receipt or lost_run.may_call_again or txn.begun.due_ms
+    if is_known or not receipts.is_needed(txn.begun):
+        return False
+    receipts.check(txn.begun, partial(_on_checked, protocol, txn, progress), is_patient=True)
+    return True
+
+
+def _on_checked(
+    protocol: TwoPhaseCommit, txn: Transaction, progress: StepProgress, check: ReceiptCheck
+) -> None:
+    name = progress.step.name
+    is_running = protocol.open.has(txn) and txn.run_state is not RunState.PARKED
+    is_unsent = txn.steps.get(name) is progress and progress.phase is Phase.WAITING
+    if not (is_running and is_unsent and txn.deciding is None):
+        return
+    if check.lost_as:
+        txn.forbid_abort()
+        problem = pivots.why_not_repeated(name, f"{check.proof} as transaction {check.lost_as}")
+        protocol.call.enforce(txn, on_doubted_commit(problem))
+    else:
+        txn.lost_run.has_no_receipt = True
+        protocol.prepares.send(txn, progress)

@@ -97,7 +97,7 @@ class Aside(NamedTuple):
 
 
 class HeirWait(NamedTuple):
-    """The execution whose locks a deadlock's victim keeps for its heir; see `heirs`."""
+    """The execution whose locks a deadlock's victim keeps for its heir; see `held_keys`."""
 
     execution: Execution
     heir: Holder

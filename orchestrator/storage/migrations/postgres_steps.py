@@ -56,7 +56,7 @@ CREATE INDEX raytx_labels_by_value ON raytx_labels (name, label, txn);
     Migration(
         log=f"CREATE TABLE raytx_votes (txn {TEXT} PRIMARY KEY, data bytea NOT NULL);", service=""
     ),
-    # `replica_identity.py` completes this migration.
+    # `postgres/days.py` completes this migration.
     Migration(
         log="""
 CREATE UNIQUE INDEX raytx_records_identity ON records (sequence, txn);

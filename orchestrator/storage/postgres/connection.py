@@ -6,12 +6,19 @@ therefore stored as \1\1, and \1 as \1\2. This encoding preserves the sort order
 raytx's sessions turn `synchronous_commit` on, unless it is `remote_apply`, so that a confirmed
 commit is durable. They also disable `idle_session_timeout` and `transaction_timeout`. raytx needs
 neither an extension nor a superuser.
+
+raytx sets parameters and prepares statements for a whole session. Behind PgBouncer in transaction
+or statement mode, raytx would lose that session state, and other programs would inherit it. A
+pooler does not report its mode to ordinary clients, so this module opens two connections and
+compares their server processes.
 """
 
 import os
 import re
+import select
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import lru_cache, partial
 from itertools import count
 from typing import Any, Final, NamedTuple
@@ -25,14 +32,15 @@ from psycopg.rows import tuple_row
 
 from raytx.lending.drivers.driver_errors import PASSING
 from raytx.lending.drivers.driver_errors import may_pass as may_pass
+from raytx.lending.link import Link, PsycopgLink
+from raytx.lending.silence.activity import Activity, follow_psycopg
+from raytx.lending.silence.routes import POSTGRES_LOGIN, PostgresRoute
+from raytx.lending.silence.watcher import Watch
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
-from raytx.orchestrator.storage.postgres.full_server import explain_full_server
-from raytx.orchestrator.storage.postgres.full_server import lacks_room as lacks_room
-from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.session_marks import OwnMark
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.postgres.watched import LOGIN, start_watch
 from raytx.orchestrator.storage.tables import Columns, Rows, Sql, SqlQuery
+from raytx.orchestrator.telemetry.event_log import silence_reporter
 
 # These defaults detect a vanished server within seconds. The URL can override them.
 _DEFAULTS: Final = {
@@ -70,6 +78,50 @@ _ESCAPED = re.compile("\1([\1\2])")
 _pack_header = struct.Struct(">5i").pack
 _pack_length = struct.Struct(">i").pack
 _pack_bigint = partial(struct.Struct(">iq").pack, 8)
+
+# Check several times, because in a busy pool two clients may keep their server processes for a few
+# statements by chance.
+ROUNDS: Final = 4
+# Limit the wait, because a full pool in session mode leaves the second connection waiting.
+WAIT_MS_MAX: Final = 500
+# The SET makes a proxy such as RDS Proxy pin the session, as raytx's own settings would, and is
+# rolled back afterwards. The RESET is needed because PgBouncer leaves a client's application_name
+# in place for the next client that sets no name.
+_ASK: Final = (
+    b"SELECT pg_backend_pid(); BEGIN; SET search_path = ''; ROLLBACK; RESET application_name"
+)
+
+# libpq gives a refused login no SQLSTATE. These are the words of PostgreSQL and of common poolers.
+NO_ROOM: Final = re.compile(
+    r"too many (clients|connections)|connection slots are reserved|no more connections allowed"
+    r"|client connections exceeded|query_wait_timeout|max ?client",
+    re.IGNORECASE,
+)
+HOLDERS_SHOWN_MAX: Final = 8
+_HOLDERS: Final = """
+SELECT count(*), CASE
+    WHEN application_name ~ '^raytx(:|/service$|/watch/)' THEN 'raytx''s database services'
+    WHEN application_name = 'raytx/reader' THEN 'raytx''s clients, commands and readers'
+    WHEN application_name ~ '^raytx/' THEN 'raytx''s instances'
+    WHEN application_name = '' THEN 'unnamed programs of role ' || usename
+    ELSE quote_literal(application_name) END
+FROM pg_stat_activity
+WHERE datid IS NOT NULL AND usesysid IS NOT NULL
+    AND coalesce(backend_type, 'client backend') = 'client backend' AND {under_limit}
+GROUP BY 2 ORDER BY 1 DESC, 2 LIMIT {shown}"""
+_UNDER_LIMIT: Final = {
+    "for role": "usename = session_user",
+    "for database": "datname = current_database()",
+}
+_UNKNOWN_HOLDERS: Final = (
+    "raytx's instances and clients, whose sessions are named raytx..., share them with your other "
+    "programs. To see who holds them, run this on an open connection: SELECT usename, "
+    "application_name, count(*) FROM pg_stat_activity GROUP BY 1, 2"
+)
+_REMEDY: Final = "Close some of them, or raise the limit; `raytx doctor` says how many raytx needs"
+
+LOGIN: Final = f"SELECT {POSTGRES_LOGIN}"
+_ADDRESS: Final = ("host", "hostaddr", "port", "dbname", "user", "service")
 
 
 class PostgresSql(Sql):
@@ -271,3 +323,116 @@ def _escape(text: str) -> str:
 def _numbered(query: str) -> bytes:
     numbers = count(1)
     return re.sub(r"\?", lambda _: f"${next(numbers)}", query).encode()
+
+
+def refuse_shared_session(driver: psycopg.Connection[Any], options: Mapping[str, Any]) -> None:
+    """Raise `psycopg.NotSupportedError` if a new connection shares its server session.
+
+    Call this function in autocommit mode, before changing any of the connection's settings, and
+    pass the options that the connection was opened with.
+    """
+    info = driver.info
+    # A pooler announces a made-up process id, because it has to receive cancel requests itself.
+    if (process := _process_of(driver)) == info.backend_pid:
+        return
+    same_pooler = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
+    options = {**options, **same_pooler, "target_session_attrs": "any"}
+    with closing(psycopg.connect(**options)) as other:
+        if _is_shared(driver, process, other):
+            raise psycopg.NotSupportedError(
+                "this is a connection pooler in transaction or statement mode, such as PgBouncer "
+                "with pool_mode = transaction, and raytx needs sessions of its own: connect to "
+                "PostgreSQL directly, or to a pool with pool_mode = session"
+            )
+    driver.execute(
+        "SELECT set_config('application_name', %s, false)", [options["application_name"]]
+    )
+
+
+def _is_shared(
+    driver: psycopg.Connection[Any], process: int, other: psycopg.Connection[Any]
+) -> bool:
+    """Whether the first connection's server process changes, or also serves the second one."""
+    answer = select.poll()
+    answer.register(other, select.POLLIN)
+    for _ in range(ROUNDS):
+        other.pgconn.send_query(OwnMark.text.encode() + _ASK)
+        answer.poll(WAIT_MS_MAX)
+        # Check twice, in case the pool alternates between two sessions.
+        if _process_of(driver) != process or _process_of(driver) != process:
+            return True
+        # A shared pool serves its clients in order, so it would have served the second connection
+        # by now.
+        if not answer.poll(0):
+            return False
+        first, *_rest = iter(other.pgconn.get_result, None)
+        if first.ntuples and first.get_value(0, 0) == b"%d" % process:
+            return True
+    return False
+
+
+def _process_of(driver: psycopg.Connection[Any]) -> int:
+    ((process,),) = driver.execute(OwnMark.text.encode() + _ASK, prepare=False)
+    return int(process)
+
+
+def lacks_room(error: psycopg.Error) -> bool:
+    """Whether a login has failed because the server, or its pooler, has too many connections."""
+    if error.sqlstate == "53300":
+        return True
+    return isinstance(error, psycopg.OperationalError) and bool(NO_ROOM.search(str(error)))
+
+
+def explain_full_server(refusal: str, session: psycopg.Connection | None = None) -> str:
+    """Say who holds the connections. Only an open `session` at that server can count them."""
+    holders = _count_holders(refusal, session) if session else ""
+    return f"no connection is free: {holders or _UNKNOWN_HOLDERS}. {_REMEDY}"
+
+
+def _count_holders(refusal: str, session: psycopg.Connection) -> str:
+    under_limit = next((sql for words, sql in _UNDER_LIMIT.items() if words in refusal), "true")
+    query = _HOLDERS.format(under_limit=under_limit, shown=HOLDERS_SHOWN_MAX)
+    with suppress(psycopg.Error), session.transaction():
+        rows = session.execute(query.encode()).fetchall()
+        return "they are held by " + ", ".join(f"{name} ({count})" for count, name in rows)
+    return ""
+
+
+def start_watch(
+    driver: psycopg.Connection[Any],
+    options: Mapping[str, Any],
+    current_options: Callable[[], Mapping[str, Any]],
+) -> Watch:
+    """Watch a connection that was opened with `options`. A later one may need a newer password."""
+
+    def connect() -> Link:
+        named: dict[str, Any] = {**current_options(), "application_name": "raytx/inquiry"}
+        return _marked_link(psycopg.connect(autocommit=True, **named))
+
+    activity = Activity()
+    follow_psycopg(driver, activity)
+    key = tuple(str(options.get(name)) for name in _ADDRESS)
+    route = PostgresRoute(key, connect, silence_reporter())
+    return Watch(driver.fileno(), driver.pgconn.backend_pid, activity, route)
+
+
+def watched_link(
+    driver: psycopg.Connection[Any],
+    options: Mapping[str, Any],
+    current_options: Callable[[], Mapping[str, Any]],
+) -> Link:
+    """Like `start_watch`, but also identify the session. A failure closes the connection."""
+    try:
+        watch = start_watch(driver, options, current_options)
+        link = _marked_link(driver)
+        watch.identify(link.rows(LOGIN)[0])
+    except BaseException:
+        driver.close()
+        raise
+    return link
+
+
+def _marked_link(driver: psycopg.Connection[Any]) -> Link:
+    link = PsycopgLink(driver)
+    link.begin_statements_with(OwnMark.text)
+    return link

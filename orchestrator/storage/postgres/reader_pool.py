@@ -14,8 +14,11 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import TransactionStatus
 
 from raytx.orchestrator.storage.connection_limit import with_patience
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
-from raytx.orchestrator.storage.postgres.full_server import lacks_room
+from raytx.orchestrator.storage.postgres.connection import (
+    PostgresConnection,
+    lacks_room,
+    user_error,
+)
 from raytx.orchestrator.storage.postgres.schema import CATALOG, StoreEntry, catalog_in, read_catalog
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import Rows, SqlQuery

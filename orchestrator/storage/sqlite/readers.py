@@ -13,9 +13,13 @@ from raytx.orchestrator.storage.migrations.sqlite_steps import (
 )
 from raytx.orchestrator.storage.sqlite.database import open_reader, refuse_damaged, refused
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
-from raytx.orchestrator.storage.sqlite.long_requests import LONG_REQUESTS, WHOLE_LEDGER_COLUMNS
 from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, check_readable
-from raytx.orchestrator.storage.sqlite.tables import SqliteSql, store_error
+from raytx.orchestrator.storage.sqlite.tables import (
+    LONG_REQUESTS,
+    WHOLE_LEDGER_COLUMNS,
+    SqliteSql,
+    store_error,
+)
 from raytx.orchestrator.storage.tables import (
     ADDED_TABLES,
     ADDED_TO_SERVICES,

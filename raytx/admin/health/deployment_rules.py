@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from raytx.admin.health.advice import Advice, Severity, problem, warning
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of
-from raytx.deploy.remedies import RunMode
+from raytx.deploy.record import RunMode
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss, ReplicaRole
 from raytx.orchestrator.storage.tables import NO_ANSWER

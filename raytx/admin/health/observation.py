@@ -13,8 +13,8 @@ from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.failing_flows import FailingFlow, failing_flows
 from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
+from raytx.deploy.record import RunMode
 from raytx.deploy.reloads.reload_requests import reload_in_progress
-from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.owner_lock import is_in_development
 from raytx.orchestrator.storage.place import (

@@ -1,7 +1,7 @@
 """The health rules for orders that are refused, late, parked or aborted."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
@@ -21,20 +21,22 @@ from raytx.admin.health.parts import (
     service_part,
 )
 from raytx.admin.health.schedules import schedule_reports
-from raytx.admin.health.undone_work import undone_groups, undone_work
 from raytx.admin.message_details import blames_provider, cause_in, is_replayed
 from raytx.admin.number_text import plural
 from raytx.admin.transactions.waits import awaited_deciders, describe_decider
 from raytx.deploy.databases.open_votes import database_reports
-from raytx.deploy.reloads.releases import may_return_to
+from raytx.deploy.record import may_return_to
 from raytx.orchestrator.errors import ErrorCode, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import OVERDUE_MS, Backlog
+from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.shell_words import shell_word
+from raytx.orchestrator.wire.log_messages import SkipCause, Undone
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 REFUSAL_SHOWN_MS = 60_000
 MESSAGE_CHARS_SHOWN = 500
@@ -65,6 +67,20 @@ _SCHEDULE_REMEDIES: dict[str, str] = {
     "with `raytx catch-up {name} --skip-tick {tick}`",
     ErrorCode.KEY_CONFLICT: "another transaction has the tick's key: drop the tick with "
     "`raytx catch-up {name} --skip-tick {tick}`",
+}
+
+_RESUBMIT = "submit the work that is still wanted"
+_INSPECT = "`raytx show {previous}` says why it took so long"
+_CAUSES = {
+    SkipCause.UNKNOWN: f"an earlier version of raytx did not record why: {_RESUBMIT}",
+    SkipCause.OPERATOR: f"an operator dropped them (`raytx acts`): {_RESUBMIT}",
+    SkipCause.NEW_RULE: f"they were overdue when a deploy changed the schedule: {_RESUBMIT}",
+    SkipCause.MISSED: f"they were late, so its `missed` policy dropped them: {_RESUBMIT}",
+    SkipCause.PAUSED: f"its flow was paused, so its `missed` policy dropped them: {_RESUBMIT}",
+    SkipCause.OVERLAP: "the previous tick was still open, so its `overlap` policy dropped them: "
+    f"{_INSPECT}",
+    SkipCause.QUEUED: "they were queued behind the previous tick, which was still open, until its "
+    f"`missed` policy dropped them: {_INSPECT}",
 }
 
 
@@ -366,3 +382,44 @@ def _causes_of_parking(code: str, service: str) -> list[str]:
     if code == ErrorCode.FAILOVER:
         return [LOSS]
     return [service_part(service)] if code in _RETRIED_AFTER_OUTAGE else []
+
+
+def undone_work(statuses: Sequence[ActorStatus]) -> Iterator[tuple[str, str]]:
+    """Yield what happened and what to do, for each of the `undone_groups`."""
+    for entries in undone_groups(statuses):
+        yield _aborted(entries) if entries[0].code else _skipped(entries)
+
+
+def undone_groups(statuses: Sequence[ActorStatus]) -> list[list[Undone]]:
+    """Group the entries by flow and code, or by schedule and cause."""
+    groups: defaultdict[tuple[str, str, int], list[Undone]] = defaultdict(list)
+    for status in statuses:
+        for one in status.undone:
+            groups[one.name, one.code, one.cause].append(one)
+    return [entries for _, entries in sorted(groups.items())]
+
+
+def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
+    last = entries[-1]
+    count = sum(undone.count for undone in entries)
+    what = (
+        f"{plural(count, 'started or scheduled transaction')} of {last.name} aborted with "
+        f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
+    )
+    options = f"--flow {last.name} --code {shell_word(last.code)}"
+    return what, (
+        f"nothing retries these: `raytx list {options}` lists them, "
+        f"and `raytx show {last.example}` has the latest one's input and cause. Once the cause is "
+        f"fixed, `raytx redrive {options}` runs them again"
+    )
+
+
+def _skipped(entries: Sequence[Undone]) -> tuple[str, str]:
+    last = entries[-1]
+    count = sum(undone.count for undone in entries)
+    at_least = "at least " if count >= COUNTED_MAX else ""
+    what = (
+        f"schedule {last.name} skipped {at_least}{plural(count, 'tick')} in the last {KEPT_DAYS} "
+        f"days, including that of {last.example}"
+    )
+    return what, _CAUSES[SkipCause(last.cause)].format(previous=last.previous)

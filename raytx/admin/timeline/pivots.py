@@ -34,7 +34,7 @@ def unanswered_pivot(stored: StoredTransaction, steps: Sequence[StepView]) -> st
 
 
 def advice_on_pivot(stored: StoredTransaction, protection: Protection | None) -> list[str]:
-    """Advise on a parked flow. `raytx reconcile` and `forgotten_keys` cover their own codes."""
+    """Advise on a parked flow. `raytx reconcile` and `history` cover their own codes."""
     codes = {parked.code for parked in stored.parked}
     if protection is None or not codes - {ErrorCode.FAILOVER, ErrorCode.KEY_FORGOTTEN}:
         return []

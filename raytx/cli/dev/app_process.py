@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
@@ -19,13 +19,20 @@ from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
 from raytx.cli.dev.folder import DevFolder
-from raytx.cli.dev.fresh_start import start_afresh, supplied_databases
 from raytx.cli.dev.outside_files import imported_from_outside
 from raytx.cli.dev.preloading import libraries_in_use
+from raytx.cli.dev.private_server import is_private, stop_server
 from raytx.cli.dev.terminal import OrderLines, WarningLines, name_orders, say
-from raytx.cli.login_links import console_link, docs_link, shown_link
 from raytx.cli.options import DATA_DEFAULT
-from raytx.cli.web import CONSOLE_CONNECTIONS_MAX, WebServer, run_server, token_in_environment
+from raytx.cli.web import (
+    CONSOLE_CONNECTIONS_MAX,
+    WebServer,
+    console_link,
+    docs_link,
+    run_server,
+    shown_link,
+    token_in_environment,
+)
 from raytx.client.client import Client
 from raytx.client.connecting import connect_in_process
 from raytx.console.connection import ConsoleConnection
@@ -34,12 +41,18 @@ from raytx.console.security import Access
 from raytx.console.site import build_site
 from raytx.deploy.check.obstacles import UnfitCodeError
 from raytx.deploy.databases.foreign_votes import foreign_votes
-from raytx.deploy.databases.own_databases import need_for_votes
+from raytx.deploy.databases.own_databases import (
+    ServiceDatabases,
+    deployed_databases,
+    need_for_votes,
+)
+from raytx.deploy.databases.settle import databases_without_code, settle
 from raytx.orchestrator.app_code.user_code import traceback_end
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.errors import RaytxError, config_error
 from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.values.redaction import redact
 from raytx.project.env_file import load_env
 from raytx.project.settings import Project, env_path_here, read_project, require_app
@@ -260,3 +273,55 @@ def _serve(run: DevRun, client: Client, path: str) -> None:
 
 def _source_of(error: SyntaxError) -> str:
     return f'  File "{error.filename}", line {error.lineno}\n    {(error.text or "").strip()}'
+
+
+def start_afresh(folder: DevFolder, app: App) -> None:
+    _refuse_real_data(folder)
+    place = folder.place
+    supplied = supplied_databases(folder)
+    known = {**databases_without_code(place).databases, **app.databases} if supplied else {}
+    if supplied and not place.is_taken():
+        # An order that has committed in one database must commit in the others too.
+        settle(place, App([known[name] for name in supplied], []), {})
+    with ExitStack() as stack:
+        stack.callback(place.lock().release)
+        if supplied:
+            _refuse_open_votes(place, App([known[name] for name in supplied], []))
+        stop_server(folder.path, deletes=True)
+        folder.empty()
+    say("Starting from nothing. Holds at providers, such as card authorizations, remain.", "yellow")
+    if supplied:
+        say(f"Your own databases keep their rows: {', '.join(supplied)}.", "yellow")
+
+
+def supplied_databases(folder: DevFolder) -> list[str]:
+    """Name the services of the last run that have used a database of the user's."""
+    addresses = deployed_databases(folder.place)
+    return [name for name, address in addresses.items() if not is_private(address, folder.path)]
+
+
+def _refuse_real_data(folder: DevFolder) -> None:
+    folder.note_other_runs()
+    if folder.notes().has_other_runs:
+        raise config_error(
+            f"--fresh has deleted nothing: `raytx up` or a program has run on {folder.typed}, so "
+            "it may have real orders. Stop this command, and name a new folder with --data, or "
+            "delete this one yourself"
+        )
+
+
+def _refuse_open_votes(place: Place, app: App) -> None:
+    """A vote that `settle` has left may have committed, perhaps in a copy of this data."""
+    with ServiceDatabases(place, app) as databases:
+        votes = databases.ask(lambda database: database.votes())
+    if problems := [text for name, text in databases.problems.items() if name in app.databases]:
+        raise config_error(
+            f"--fresh has deleted nothing, because rows could stay locked: {problems[0]}. If that "
+            f"database is gone for good, stop this command and delete {place.path}"
+        )
+    if unsettled := [name for name, found in votes.items() if found]:
+        raise config_error(
+            f"--fresh has deleted nothing, because the database of {unsettled[0]!r} has a prepared "
+            "transaction that may have committed: run `raytx settle`, or name a new folder with "
+            "--data"
+        )

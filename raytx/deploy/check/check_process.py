@@ -23,10 +23,14 @@ from typing import IO, BinaryIO, Final, NamedTuple
 
 import msgspec
 
-from raytx.deploy.check.app_definitions import definitions_of, is_unchanged, stored_definitions
-from raytx.deploy.check.changed_defaults import changed_defaults
+from raytx.deploy.check.app_definitions import (
+    changed_defaults,
+    definitions_of,
+    is_unchanged,
+    left_out_warnings,
+    stored_definitions,
+)
 from raytx.deploy.check.deploy_check import next_requests, obstacles_of, open_steps, unfinished_in
-from raytx.deploy.check.left_out import left_out_warnings
 from raytx.deploy.check.migration_check import (
     MigrationTrials,
     applied_migrations,
@@ -43,11 +47,13 @@ from raytx.deploy.check.required_fields import (
     required_field_warnings,
 )
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
-from raytx.deploy.databases.ignored_settings import refuse_ignored_settings
 from raytx.deploy.databases.open_votes import noted_votes
-from raytx.deploy.databases.own_databases import check_database
+from raytx.deploy.databases.own_databases import (
+    check_database,
+    refuse_ignored_settings,
+    worker_counts,
+)
 from raytx.deploy.input_rules import input_rules_of
-from raytx.deploy.launch import worker_counts
 from raytx.deploy.processes.child_process import Child, Reporter, read_result, start_importer
 from raytx.deploy.record import START_S_MAX
 from raytx.orchestrator.app_code.import_path import code_path, import_path

@@ -7,8 +7,7 @@ the shop's currency. raytx cannot see that, so it never chooses a module. A prog
 
 from collections.abc import Iterable
 
-from raytx.deploy.decimal_context import decimal_context_of
-from raytx.deploy.input_rules import fields_with_other_defaults
+from raytx.deploy.input_rules import decimal_context_of, fields_with_other_defaults
 from raytx.orchestrator.application.app import App, decimals_of, imported_app, is_imported, same_app
 from raytx.orchestrator.application.app_decimals import settings_of
 from raytx.orchestrator.application.app_names import holders_of, portable_path

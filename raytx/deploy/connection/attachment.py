@@ -28,21 +28,20 @@ from raytx.deploy.connection.app_choice import (
     unnamed_app_error,
 )
 from raytx.deploy.connection.app_outline import AppOutline
-from raytx.deploy.connection.gateway_client import RECORD_S_MAX, ask, describe_silence
-from raytx.deploy.connection.wait_reason import WaitReason
+from raytx.deploy.gateway_client import RECORD_S_MAX, WaitReason, ask, describe_silence
 from raytx.deploy.input_rules import adopt_decimals
 from raytx.deploy.record import (
     START_S_MAX,
     STATUS_S,
     STOP_S_MAX,
     RecordWatch,
+    RunMode,
     actor_names,
     describe_other_container,
     poll,
     unreachable,
     wait_for_deployment,
 )
-from raytx.deploy.remedies import RunMode
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
 from raytx.orchestrator.application.app import App, load_app, not_importable
@@ -192,7 +191,7 @@ class Deployment:
         if self.record.has_replicas and not is_local(self.record.owner):
             raise config_error(f"only programs on {self.record.host} can join that instance's Ray")
         with beyond_slim("an actor's handle"):
-            from raytx.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
+            from raytx.deploy.processes.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
 
         if not self._joined:
             join(self.address, Path(self.record.token_path) if self.record.token_path else None)
@@ -257,7 +256,7 @@ class Deployment:
     def detach(self) -> None:
         """Leave the Ray cluster, if this process joined it. The deployment keeps running."""
         if self._joined:
-            from raytx.deploy.supervisor.ray_head import leave  # noqa: PLC0415 - as above
+            from raytx.deploy.processes.ray_head import leave  # noqa: PLC0415 - as above
 
             self._joined = False
             leave()

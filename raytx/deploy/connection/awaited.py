@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from raytx.deploy.connection.app_choice import other_app, other_defaults
 from raytx.deploy.connection.attachment import Deployment, import_deployed, out_of_reach
-from raytx.deploy.decimal_context import decimal_context_of
-from raytx.deploy.input_rules import adopt_decimals
+from raytx.deploy.input_rules import adopt_decimals, decimal_context_of
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings

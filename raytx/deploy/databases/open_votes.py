@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.deploy.connection.gateway_client import ask
 from raytx.deploy.databases.own_databases import ServiceDatabases
+from raytx.deploy.gateway_client import ask
 from raytx.deploy.record import POLL_S
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.patience import Patience, stretched

@@ -16,10 +16,18 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote
 
-from raytx.actors.runtime.databases.dialect import name_of
+from raytx.actors.runtime.databases.attributes import has_engine, workers_of
+from raytx.actors.runtime.databases.dialect import dialect_of_options, name_of
 from raytx.actors.runtime.databases.protocol.barriers import owner_of
-from raytx.orchestrator.application.app import App, needs_votes
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, invalid_input
+from raytx.hazards.rules import Hazard
+from raytx.orchestrator.application.app import App, needs_votes, rules_of
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    RaytxError,
+    config_error,
+    invalid_input,
+)
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.storage.place import Place, lost_period
 from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
@@ -218,6 +226,11 @@ def deployed_databases(place: Place) -> dict[str, str]:
     return record.definitions.databases if record and record.definitions else {}
 
 
+def worker_counts(app: App) -> dict[str, int]:
+    counts = {name: workers_of(service) for name, service in app.databases.items()}
+    return {name: count for name, count in counts.items() if count > 1}
+
+
 def password_warnings(app: App, files: Mapping[str, bytes]) -> list[str]:
     """Name the app's files that would take a database's password into the copy of the code."""
     found = []
@@ -233,3 +246,18 @@ def password_warnings(app: App, files: Mapping[str, bytes]) -> list[str]:
                 if password and pattern.search(data)
             ]
     return found
+
+
+def refuse_ignored_settings(app: App) -> None:
+    """Raise E_CONFIG for the first service that has some, and does not allow that."""
+    for name, service in app.databases.items():
+        rules = rules_of(app, name)
+        # These services run on the app's own connections.
+        if name in app.web_services or has_engine(service):
+            continue
+        if not rules.refuses(Hazard.IGNORED_SETTING):
+            continue
+        options = service.connection_options()
+        if texts := list(dialect_of_options(options).ignored_settings(service, options)):
+            text = f"check the database settings of service {name!r}: {'; '.join(texts)}"
+            raise config_error(rules.refusal(Hazard.IGNORED_SETTING, text))

@@ -20,8 +20,8 @@ from uuid import uuid4
 import msgspec
 
 from raytx.actors.database_service import DatabaseService
+from raytx.actors.runtime.databases.protocol.entries import decision_in
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
-from raytx.deploy.databases.deciders import DeciderQuestions
 from raytx.deploy.databases.open_votes import note_votes
 from raytx.deploy.databases.own_databases import (
     ServiceDatabases,
@@ -54,10 +54,19 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.deciders import deciders_of
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import AppendRequest, AppendStatus, EpochRecord
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Inquiry, epoch_of_execution
+from raytx.orchestrator.wire.log_messages import (
+    AppendRequest,
+    AppendStatus,
+    EpochRecord,
+    deciders_of,
+)
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    Inquiry,
+    epoch_of_execution,
+    first_execution,
+)
 from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import (
     WHOLE_TRANSACTION,
@@ -77,6 +86,8 @@ _UNATTENDED: Final = (
     "`raytx down` and then `raytx settle`"
 )
 _PROVEN: Final = "a database has committed it, but the log has lost the decision"
+
+_DECISION: Final = msgspec.msgpack.Decoder(Decided)
 
 
 class Fate(StrEnum):
@@ -263,6 +274,69 @@ def _planned(
 ) -> SettledVote:
     fate, reason, _, decider = ruling
     return SettledVote(service, address, *vote, age_ms, fate, reason, awaited_decider=decider)
+
+
+class DeciderAnswer(NamedTuple):
+    """The decision in a decider's receipt, or else a decider that has given no final answer."""
+
+    decided: Decided | None = None
+    silent: str = ""
+
+
+class DeciderQuestions:
+    """`epochs` has the epoch of each partition's last owner. A dry run `only_reads`."""
+
+    def __init__(
+        self, databases: ServiceDatabases, epochs: Mapping[int, int], *, only_reads: bool
+    ) -> None:
+        self._databases = databases
+        self._epochs = epochs
+        self._only_reads = only_reads
+
+    def ask(self, transaction: str, deciders: list[str], *, may_be_lost: bool) -> DeciderAnswer:
+        """Forbid all executions so far. A vote from before the attribute was set is in the way."""
+        votes = {name: self._votes_of(transaction, name) for name in deciders}
+        answer = self._fence(transaction, [name for name in deciders if not votes[name]])
+        if answer.decided or answer.silent or may_be_lost or self._only_reads:
+            return answer
+        voters = [name for name in deciders if votes[name]]
+        for name in voters:
+            with self._databases.trying(name):
+                for vote in votes[name]:
+                    self._databases.reached[name].finish(vote, commits=False)
+        return self._fence(transaction, voters)
+
+    def _votes_of(self, transaction: str, service: str) -> list[ExecutionId]:
+        if (database := self._databases.reached.get(service)) is not None:
+            with self._databases.trying(service):
+                return [vote for vote in database.votes() if vote.transaction == transaction]
+        return []
+
+    def _fence(self, transaction: str, services: list[str]) -> DeciderAnswer:
+        next_epoch = self._epochs.get(partition_of(transaction), 0) + 1
+        up_to = ExecutionId(transaction, first_execution(next_epoch) - 1)
+        silent = ""
+        for service in services:
+            decision = self._decision_of(service, up_to)
+            if decision:
+                return DeciderAnswer(_DECISION.decode(decision))
+            if decision is None:
+                silent = service
+        return DeciderAnswer(silent=silent)
+
+    def _decision_of(self, service: str, up_to: ExecutionId) -> bytes | None:
+        """Return None if the database is down, or may have lost this very receipt."""
+        if (database := self._databases.reached.get(service)) is None:
+            return None
+        with self._databases.trying(service):
+            if not database.has_lost():
+                row = (
+                    database.row_of(up_to.transaction)
+                    if self._only_reads
+                    else database.fence(up_to)
+                )
+                return decision_in(row)
+        return None
 
 
 class _Judge:

@@ -1,1 +1,1 @@
-"""Starts a deployment's processes, relays their output, and cleans up after them."""
+"""Starts a deployment's processes and Ray head, relays their output, and cleans up."""

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 
 from raytx.deploy.processes.ray_logs import keep_logs
-from raytx.deploy.supervisor.ray_worker import HEAD_PREFIX
+from raytx.deploy.processes.ray_worker import HEAD_PREFIX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.processes import (

@@ -17,8 +17,13 @@ from typing import Any, Final
 import msgspec
 
 from raytx.orchestrator.storage.system import is_same_user
-from raytx.orchestrator.telemetry.event_log import SUPERVISOR, make_event, text_of_event
-from raytx.orchestrator.telemetry.output_link import OUTPUT_SOCKET, PACKET_BYTES_MAX
+from raytx.orchestrator.telemetry.event_log import (
+    OUTPUT_SOCKET,
+    PACKET_BYTES_MAX,
+    SUPERVISOR,
+    make_event,
+    text_of_event,
+)
 
 QUEUED_BYTES_MAX = 8 * 1024 * 1024
 # How long the command's exit waits for the reader.

@@ -1,20 +1,22 @@
-"""The output and the exit of `raytx up --in-process`, which is its own supervisor."""
+"""The output, the child processes and the exit of `raytx up --in-process`."""
 
 import atexit
 import faulthandler
 import fcntl
 import os
+import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final, NoReturn
 
-from raytx.deploy.processes.app_children import AppChildren
+import psutil
+
 from raytx.deploy.processes.child_process import Reporter
 from raytx.deploy.processes.output_relay import OutputRelay
-from raytx.deploy.processes.stop_limit import StopLimit, call_later
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -23,6 +25,22 @@ EXIT_HANDLERS_S_MAX = 4.0
 _STDOUT: Final = 1
 _STDERR: Final = 2
 _PIPE_BYTES: Final = 1024 * 1024
+
+_DEFAULT_HANDLERS: Final[dict[int, Callable[..., object] | signal.Handlers]] = {
+    signal.SIGTERM: signal.SIG_DFL,
+    signal.SIGINT: signal.default_int_handler,
+}
+
+# The stop may take this long. The exit handlers and the last output then still fit into 30 s.
+STOP_S_MAX = 24.0
+EXIT_S_MAX = 5.0
+# A terminal and a wrapper script may both pass on the same signal.
+IMPATIENCE_S_MIN = 5.0
+# A hurried stop may take this long to say what it leaves behind.
+_LAST_WORDS_S_MAX: Final = 2.0
+_STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+
+_AWAITED: Final = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
 
 
 class OwnCommand(Reporter):
@@ -134,3 +152,126 @@ def _flush() -> None:
         # The app may have closed or replaced a stream, and its reader may have gone.
         with suppress(AttributeError, OSError, ValueError):
             stream.flush()
+
+
+class AppChildren:
+    """From its creation on, a forked child gets Python's default handlers of the stop signals.
+
+    With those of the supervisor, the child would ignore `terminate`, and `multiprocessing.Pool`
+    would wait for it forever.
+    """
+
+    def __init__(self) -> None:
+        self._process = psutil.Process()
+        # A shell may have left children to this process, such as the reader of its output.
+        self._inherited = set(self._process.children())
+        self._forking = threading.local()
+        os.register_at_fork(
+            before=self._hold_signals,
+            after_in_parent=self._release_signals,
+            after_in_child=self._reset_signals,
+        )
+
+    def kill(self) -> None:
+        """Kill the children, since the workers of a pool would wait for tasks forever."""
+        for child in set(self._process.children()) - self._inherited:
+            with suppress(psutil.Error):
+                child.kill()
+
+    def _hold_signals(self) -> None:
+        # Python discards a signal that reaches the child before its handlers are reset.
+        self._forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _DEFAULT_HANDLERS)
+
+    def _release_signals(self) -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._forking.mask)
+
+    def _reset_signals(self) -> None:
+        # A grandchild keeps the handlers that its parent has chosen.
+        if os.getppid() == self._process.pid:
+            for number, handler in _DEFAULT_HANDLERS.items():
+                signal.signal(number, handler)
+        self._release_signals()
+
+
+class StopLimit:
+    """Hears of signals through a pipe, because their handlers wait for the main thread.
+
+    Args:
+        overdue: called if the stop takes too long. It ends the process in an orderly way.
+        hurried: called at a repeated signal. It ends the process without the app's exit handlers.
+        at_once: ends the process immediately.
+    """
+
+    def __init__(
+        self,
+        overdue: Callable[[], object],
+        hurried: Callable[[], object],
+        at_once: Callable[[], object],
+    ) -> None:
+        self.on_first_signal: Callable[[], None] = lambda: None
+        self._overdue = overdue
+        self._hurried = hurried
+        self._at_once = at_once
+        self._reading, self._writing = os.pipe()
+        os.set_blocking(self._writing, False)
+        # The signals of the app's forked children are not this process's.
+        os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
+        threading.Thread(target=self._listen, name="raytx-stop", daemon=True).start()
+
+    def listen(self) -> None:
+        """Call this in the main thread, and again after code that may have taken the signals."""
+        signal.set_wakeup_fd(self._writing, warn_on_full_buffer=False)
+
+    def _listen(self) -> None:
+        self._await_signal()
+        first_s = time.monotonic()
+        call_later(STOP_S_MAX, self._overdue)
+        call_later(STOP_S_MAX + EXIT_S_MAX, self._at_once)
+        self.on_first_signal()
+        while time.monotonic() - first_s < IMPATIENCE_S_MIN:
+            self._await_signal()
+        call_later(_LAST_WORDS_S_MAX, self._at_once)
+        self._hurried()
+
+    def _await_signal(self) -> None:
+        while _STOP_SIGNALS.isdisjoint(os.read(self._reading, 64)):
+            continue
+
+
+def call_later(delay_s: float, callback: Callable[[], object]) -> threading.Timer:
+    timer = threading.Timer(delay_s, callback)
+    timer.daemon = True
+    timer.start()
+    return timer
+
+
+def leave_first_process() -> None:
+    """Return in a process whose pid is not 1. Call this before any thread is started.
+
+    That process inherits every orphan, and the kernel shields it from the signal with which the
+    watchdog ends stuck code. The command therefore goes on in a child, while the first process runs
+    this file as a script. It imports nothing from raytx, so that it needs little memory.
+    """
+    if os.getpid() != 1:
+        return
+    # The signals stay blocked across the exec, so none is lost.
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    if child := os.fork():
+        os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, str(child)])  # noqa: S606 - this file
+    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _watch(child: int) -> NoReturn:
+    """Pass stop signals on to the child, reap all processes, and exit as the child does."""
+    while True:
+        ended, status = os.waitpid(-1, os.WNOHANG)
+        if ended == child:
+            code = os.waitstatus_to_exitcode(status)
+            # As in a shell, a process that a signal has killed yields 128 plus its number.
+            sys.exit(code if code >= 0 else 128 - code)
+        if not ended and (number := signal.sigwait(_AWAITED)) != signal.SIGCHLD:
+            os.kill(child, number)
+
+
+if __name__ == "__main__":
+    _watch(int(sys.argv[1]))

@@ -12,14 +12,14 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raytx.deploy.connection.gateway_client import ask
 from raytx.deploy.databases.open_votes import live_reports
 from raytx.deploy.databases.own_databases import open_database
+from raytx.deploy.gateway_client import ask
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.postgres.full_server import NO_ROOM
+from raytx.orchestrator.storage.postgres.connection import NO_ROOM
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
 from raytx.orchestrator.storage.postgres.reader_pool import login_problem
 from raytx.orchestrator.storage.tables import StoreError

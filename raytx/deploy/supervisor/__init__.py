@@ -1,1 +1,1 @@
-"""The supervisor process and its Ray workers. No other part of `deploy` imports Ray."""
+"""The process that runs a deployment: on a private Ray head, on a cluster, or by itself."""

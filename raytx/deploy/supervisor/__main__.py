@@ -38,6 +38,7 @@ from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.launch import Supervision
 from raytx.deploy.processes.child_process import Reporter
 from raytx.deploy.processes.foreground import die_with_parent
+from raytx.deploy.processes.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
 from raytx.deploy.processes.log_rotation import rotate_if_full, supervisor_log
 from raytx.deploy.processes.ray_logs import limit_logs, session_of
 from raytx.deploy.record import log_serving
@@ -45,7 +46,6 @@ from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL, note_answered, w
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.start_stop import Listening, supervisor_command
 from raytx.deploy.supervisor.endings import EXIT_FAILED, Stopped, report_failure, stop_on_signals
-from raytx.deploy.supervisor.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
 from raytx.orchestrator.app_code.import_path import (
     CODE_PATH,
     join_paths,

@@ -23,10 +23,7 @@ from raytx.deploy.processes.leftovers import (
     may_have_left_actors,
     may_still_be_connected,
 )
-from raytx.deploy.processes.ray_logs import keep_logs
-from raytx.deploy.record import POLL_S, actor_names, marked, with_definitions
-from raytx.deploy.supervisor.launcher import Launcher, statuses_of
-from raytx.deploy.supervisor.ray_head import (
+from raytx.deploy.processes.ray_head import (
     Head,
     abandon,
     exposure_warnings,
@@ -41,6 +38,9 @@ from raytx.deploy.supervisor.ray_head import (
     serves_other_data,
     start_dashboard,
 )
+from raytx.deploy.processes.ray_logs import keep_logs
+from raytx.deploy.record import POLL_S, actor_names, marked, with_definitions
+from raytx.deploy.supervisor.launcher import Launcher, statuses_of
 from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, make_settings

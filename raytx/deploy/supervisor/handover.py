@@ -11,19 +11,19 @@ import ray
 from msgspec.structs import replace
 from ray.exceptions import RayError
 
+from raytx.deploy.check.app_definitions import LEFT_OUT
 from raytx.deploy.check.check_process import Checker, Outline, release_of
-from raytx.deploy.check.left_out import LEFT_OUT
 from raytx.deploy.check.release_check import DeployClock
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.deploy.connection.app_outline import AppOutline
 from raytx.deploy.databases.connection_need import FEW_CONNECTIONS
 from raytx.deploy.databases.open_votes import await_callbacks
 from raytx.deploy.launch import app_path_of
+from raytx.deploy.processes.ray_head import find_actor, kill_other_runs
 from raytx.deploy.record import actor_names, log_serving
 from raytx.deploy.reloads.handover import SHARD_S_MAX, Handover, deploy_or_return
 from raytx.deploy.supervisor.deployment import ServingDeployment
 from raytx.deploy.supervisor.launcher import Launcher
-from raytx.deploy.supervisor.ray_head import find_actor, kill_other_runs
 from raytx.orchestrator.app_code.import_path import leave_deleted_folder
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor

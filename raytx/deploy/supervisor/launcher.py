@@ -22,16 +22,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.deploy.check.migration_check import PROGRESS_S
 from raytx.deploy.launch import announce_conversion, launches_of, refusal_of
+from raytx.deploy.processes.ray_head import Head, find_actor, first_line, own_address, upload_folder
 from raytx.deploy.processes.ray_logs import keep_logs
+from raytx.deploy.processes.worker_setup import RUN
 from raytx.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
-from raytx.deploy.supervisor.ray_head import (
-    Head,
-    find_actor,
-    first_line,
-    own_address,
-    upload_folder,
-)
-from raytx.deploy.supervisor.worker_setup import RUN
 from raytx.orchestrator.app_code.import_path import CODE_PATH, code_path, import_path, join_paths
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.application.app import App, load_app

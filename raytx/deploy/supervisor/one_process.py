@@ -21,9 +21,9 @@ from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.code_copy import CodeCopier, DeployedCode, entries_of, read_code
 from raytx.deploy.databases.connection_need import Instances, connection_warnings
 from raytx.deploy.databases.open_votes import left_by_exit
-from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.actor_group import ActorGroup
 from raytx.deploy.in_process.host import Host
+from raytx.deploy.input_rules import decimal_context_of
 from raytx.deploy.launch import announce_conversion, launches_of
 from raytx.deploy.processes.own_command import OwnCommand
 from raytx.deploy.replicas.folder import ReplicaFolder

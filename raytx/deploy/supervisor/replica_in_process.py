@@ -9,8 +9,8 @@ from typing import Final, NoReturn
 from msgspec.structs import replace
 
 from raytx.deploy.databases.open_votes import left_by_exit
-from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.actor_group import ActorGroup, describe_culprit, last_frame_of
+from raytx.deploy.input_rules import decimal_context_of
 from raytx.deploy.launch import Opening, launches_of
 from raytx.deploy.processes.own_command import OwnCommand
 from raytx.deploy.replicas.folder import ReplicaFolder

@@ -8,11 +8,11 @@ from typing import NoReturn
 from msgspec.structs import replace
 
 from raytx.deploy.launch import Opening
+from raytx.deploy.processes.ray_head import abandon, scrape_nodes, server_pids, start_dashboard
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.supervisor.deployment import on_head, open_own_head
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
-from raytx.deploy.supervisor.ray_head import abandon, scrape_nodes, server_pids, start_dashboard
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.ray_calls import RelayTransport

@@ -15,9 +15,8 @@ from typing import Final
 
 from ..concurrency.forks import after_fork, notice_fork
 from .activity import Activity
-from .routes import Route
+from .routes import Census, Login, Route, SessionVerdict, judge
 from .sockets import DriverSocket, Traffic
-from .verdicts import Census, Login, SessionVerdict, judge
 
 LOOK_S = 0.5
 # All other times are numbers of looks. The first inquiry follows this much silence.

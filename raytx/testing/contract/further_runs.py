@@ -18,8 +18,7 @@ from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
-from raytx.orchestrator.wire.query_steps import is_query
-from raytx.orchestrator.wire.turns import TURNS
+from raytx.orchestrator.wire.step_names import TURNS, is_query
 from raytx.testing.budget import has_time_for
 from raytx.testing.contract.branch import Branch, Origin, Visit, new_branch
 from raytx.testing.contract.clean_run import CleanRun, Operation, Starter, services_of

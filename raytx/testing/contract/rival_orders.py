@@ -15,10 +15,17 @@ from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.testing.contract.clean_run import CleanRun
 from raytx.testing.contract.direct_undos import DirectUndos
 from raytx.testing.contract.harness import ContractHarness, Setup
-from raytx.testing.contract.reruns import Rerun, calls
 from raytx.testing.contract.subflows import Undone
 from raytx.testing.contract.suspicions import Suspicion, unchecked
-from raytx.testing.contract.undos import Changes, Watch, changes_between, check_undos, untouched
+from raytx.testing.contract.undos import (
+    Changes,
+    Rerun,
+    Watch,
+    calls,
+    changes_between,
+    check_undos,
+    untouched,
+)
 from raytx.testing.databases.table_contents import TableReader, cells_of, differing_tables
 
 # The transactions of these checks are numbered from here, well after the opening's.

@@ -43,7 +43,7 @@ from raytx.actors.runtime.databases.protocol.tombstones import is_tombstone
 from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.deploy.databases.own_databases import need_for_votes
-from raytx.doctor.database_servers import examine_need
+from raytx.doctor.own_databases import examine_need
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import first_execution
@@ -218,7 +218,7 @@ def test_only_the_orders_in_doubt_wait_for_a_silent_decider(rig, ops):
         addresses = [rig.dialect.NOWHERE]
         with pytest.raises(DefiniteError, match=f"{transaction} may still be"):
             rig.run(only_west)
-        with patch("raytx.deploy.check.stranded_votes._change_of", return_value=""):
+        with patch("raytx.deploy.check.deploy_check._change_of", return_value=""):
             assert rig.run(only_west).committed
         assert ops.command("status")["awaited_deciders"] == {"east": 1}
         assert "1 transaction waiting for the database of east" in ops.command(

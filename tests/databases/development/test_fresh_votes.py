@@ -6,8 +6,8 @@ import pytest
 
 from raytx import DefiniteError
 from raytx.actors.runtime.databases.access import DatabaseAccess
+from raytx.cli.dev.app_process import start_afresh
 from raytx.cli.dev.folder import NOTES, DevFolder
-from raytx.cli.dev.fresh_start import start_afresh
 from raytx.orchestrator.errors import unreachable_error
 
 pytestmark = pytest.mark.slow

@@ -29,7 +29,7 @@ from databases.django_banks import account_model, accounts, use_in_django
 from polling import WAIT_S, until
 from raytx import Abort, App, DatabaseService, DefiniteError, DjangoService, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
-from raytx.deploy.databases.ignored_settings import refuse_ignored_settings
+from raytx.deploy.databases.own_databases import refuse_ignored_settings
 
 pytestmark = pytest.mark.each_dialect
 

@@ -22,7 +22,7 @@ from raytx.actors.runtime.databases.mysql.driver import BareDriver
 from raytx.actors.runtime.databases.mysql.options import IGNORED, driver_options, options_of
 from raytx.actors.runtime.databases.mysql.statements import statements_in
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.deploy.databases.ignored_settings import refuse_ignored_settings
+from raytx.deploy.databases.own_databases import refuse_ignored_settings
 from raytx.hazards.rules import HazardRules
 from raytx_web import after_commit
 

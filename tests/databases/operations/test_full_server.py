@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from polling import until
 from raytx import App, DatabaseService, Flow, RaytxError, Service, Tx, connect
 from raytx.actors.runtime.databases.connector import server_of
-from raytx.admin.audit import database_reader
+from raytx.admin.audit import auditor
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage import connection_limit
 from raytx.orchestrator.storage.engines import place_at
@@ -90,13 +90,13 @@ def shop(own_server):
     return StoppedShop(own_server)
 
 
-@pytest.mark.parametrize("in_memory_bytes", [1, database_reader.IN_MEMORY_BYTES_MAX])
+@pytest.mark.parametrize("in_memory_bytes", [1, auditor.IN_MEMORY_BYTES_MAX])
 def test_an_audit_needs_two_connections_however_many_services_there_are(shop, in_memory_bytes):
     shop.run_orders()
     with psycopg.connect(shop.url) as db:
         db.execute("DELETE FROM raytx_receipts WHERE txn = (SELECT min(txn) FROM raytx_receipts)")
     shop.limit_to(2)
-    with patch.object(database_reader, "IN_MEMORY_BYTES_MAX", in_memory_bytes):
+    with patch.object(auditor, "IN_MEMORY_BYTES_MAX", in_memory_bytes):
         report = audit(shop.place.path, shop.app)
     assert report.committed == ORDERS
     assert {name: len(found) for name, found in report.differences.items()} == {

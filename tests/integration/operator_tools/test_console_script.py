@@ -15,7 +15,7 @@ from integration.console_browser import (
     running_console,
     serving,
 )
-from raytx.cli import login_links
+from raytx.cli import web
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -149,10 +149,10 @@ def test_the_link_logs_in_and_leaves_the_token_nowhere(browser, site, zone, monk
     data = site.directory.path
     with running_console(data, "--login") as url:
         token = AccessToken(data / "console.token")
-        link = login_links.console_link(f"{url}transactions", token)
+        link = web.console_link(f"{url}transactions", token)
         opened = []
-        monkeypatch.setattr(login_links.webbrowser, "open", opened.append)
-        with login_links.opened_in_browser(link, data):
+        monkeypatch.setattr(web.webbrowser, "open", opened.append)
+        with web.opened_in_browser(link, data):
             for start in link, *opened:
                 with browser.new_context(timezone_id=zone) as context:
                     requests = []

@@ -8,8 +8,8 @@ import pytest
 
 from integration.shop import Shop, order
 from polling import WAIT_S
+from raytx.deploy.processes.ray_head import _Connection
 from raytx.deploy.processes.ray_logs import session_of
-from raytx.deploy.supervisor.ray_head import _Connection
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.telemetry.metrics import series, total
 

@@ -13,7 +13,7 @@ import pytest
 from integration.shop import Shop, order
 from polling import WAIT_S
 from raytx import FaultSettings, OutcomeKind, RefusedForNowError, Settings
-from raytx.deploy.drain import drain, resume
+from raytx.deploy.connection.drain import drain, resume
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader

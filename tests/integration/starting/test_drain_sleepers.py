@@ -12,7 +12,7 @@ from app_folders import in_own_folder
 from polling import WAIT_S
 from raytx import connect
 from raytx.cli.lifecycle import _report_lines
-from raytx.deploy.drain import drain
+from raytx.deploy.connection.drain import drain
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 

@@ -7,7 +7,7 @@ import pytest
 
 from raytx import Abort, App, Event, Flow, Tx
 from raytx.admin.health import observation, order_rules
-from raytx.admin.health.undone_work import undone_work
+from raytx.admin.health.order_rules import undone_work
 from raytx.orchestrator.wire.records import Act, ActKind
 from raytx.orchestrator.wire.statuses import ActorStatus
 from simulation.club import Entry

@@ -6,7 +6,7 @@ import pytest
 
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
-from raytx.actors.runtime.databases.web.early_vote import EarlyVote
+from raytx.actors.runtime.databases.web.session import EarlyVote
 from raytx.testing import Options
 from simulation import generated_open
 from simulation.databases.lanes import SimulatedDatabase

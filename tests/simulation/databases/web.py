@@ -19,7 +19,6 @@ from raytx.actors.runtime.databases.protocol.jobs import (
     Receipt,
 )
 from raytx.actors.runtime.databases.web import outcomes
-from raytx.actors.runtime.databases.web.early_vote import EarlyVote, EarlyWrite
 from raytx.actors.runtime.databases.web.envelope import (
     EndpointError,
     NoAnswerError,
@@ -31,6 +30,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebRequest,
     WebResponse,
 )
+from raytx.actors.runtime.databases.web.session import EarlyVote, EarlyWrite
 from raytx.actors.runtime.handlers.invocation import read_request
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.wire.receipt_names import OrderName

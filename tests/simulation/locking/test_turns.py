@@ -22,7 +22,7 @@ from raytx import (
     Turns,
     Tx,
 )
-from raytx.actors.runtime.turns.key_queues import KeyQueues
+from raytx.actors.runtime.turns.turns_runner import KeyQueues
 from raytx.orchestrator.core.commit import finishing
 from raytx.testing import given
 

@@ -8,7 +8,7 @@ import pytest
 from raytx.orchestrator.core.policy import loss_rules, lost_requests
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.core.recovery.lost_commits import LostCommits
-from raytx.orchestrator.core.recovery.repeats import Repeats
+from raytx.orchestrator.core.recovery.recovery import Repeats
 from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options

@@ -20,8 +20,8 @@ from raytx.admin.timeline.wording import for_people
 from raytx.cli.show import render
 from raytx.testing import Simulator, Workload
 from raytx.testing.simulation.fault_options import Options
-from raytx.testing.simulation.stores.place import SimulatedPlace
 from simulation.checkout import Held, Purchase, Stock
+from simulation.engine.place import SimulatedPlace
 
 ORDERS = 200
 FAULTS = Options(

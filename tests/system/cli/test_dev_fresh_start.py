@@ -8,8 +8,8 @@ from child_processes import ChildProcess
 from polling import WAIT_S
 from raytx import DefiniteError, Settings, connect
 from raytx.actors.shop import app
+from raytx.cli.dev.app_process import start_afresh
 from raytx.cli.dev.folder import DevFolder
-from raytx.cli.dev.fresh_start import start_afresh
 
 
 def run_app(folder, *, as_dev):

@@ -13,7 +13,8 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from raytx.cli import login_links, web
+from raytx.cli import web
+from raytx.cli import web as web_commands
 from raytx.web_safety.token_file import AccessToken
 from system.cli.empty_deployment import data  # noqa: F401 - a fixture
 
@@ -82,7 +83,7 @@ def test_a_login_is_required_and_a_log_gets_only_the_tokens_path(run, options):
 
 
 def test_a_terminal_gets_the_link(run, monkeypatch):
-    monkeypatch.setattr(login_links, "sys", Mock(**{"stdout.isatty.return_value": True}))
+    monkeypatch.setattr(web_commands, "sys", Mock(**{"stdout.isatty.return_value": True}))
     printed = run().stdout
     assert f"/#token={SERVED['access'].token.text} " in printed
 
@@ -94,7 +95,7 @@ def test_the_browser_gets_the_link_in_a_private_file(run, monkeypatch):
         file = Path(urlsplit(url).path)
         opened.update(url=url, file=file, text=file.read_text(), mode=file.stat().st_mode & 0o777)
 
-    monkeypatch.setattr(login_links.webbrowser, "open", open_browser)
+    monkeypatch.setattr(web_commands.webbrowser, "open", open_browser)
     assert run("--open").exit_code == 0
     token = SERVED["access"].token.text
     assert token not in opened["url"]

@@ -19,7 +19,7 @@ from raytx import App, DefiniteError, connect
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.deploy.connection.attachment import Deployment
-from raytx.deploy.connection.gateway_client import GatewayTransport
+from raytx.deploy.gateway_client import GatewayTransport
 from raytx.orchestrator.application.input_shape import FieldCheck, Shape, shape_of
 from system.deploy.small_deployment import SmallDeployment
 

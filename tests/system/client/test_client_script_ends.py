@@ -18,7 +18,7 @@ import contextlib, gc, os, select, signal, sys, threading, time
 import psutil
 from raytx import IndefiniteError, connect
 from raytx.client import outbox
-from raytx.deploy.connection import gateway_client
+from raytx.deploy import gateway_client
 from raytx.orchestrator.storage.processes import open_pidfd
 from signals import send_signal
 from system.deploy.small_deployment import SmallDeployment

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from polling import WAIT_S
-from raytx.deploy.supervisor import ray_worker
-from raytx.deploy.supervisor.fork_server import ForkServer
+from raytx.deploy.processes import ray_worker
+from raytx.deploy.processes.fork_server import ForkServer
 
 # A stub of Ray that can only start a worker, which prints its own properties.
 RAY = {

@@ -17,9 +17,9 @@ from polling import WAIT_S
 from raytx import connect
 from raytx.actors.shop import app as shop
 from raytx.deploy.connection import attachment
+from raytx.deploy.processes.fork_server import ForkServer
 from raytx.deploy.start_stop import bring_down
 from raytx.deploy.supervisor import __main__ as supervisor
-from raytx.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, identify
 from system.deploy.forked_workers import server, start_worker  # noqa: F401 - a fixture
 from system.deploy.small_deployment import SmallDeployment, in_a_process

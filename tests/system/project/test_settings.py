@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 
 from raytx import DefiniteError
-from raytx.project.dates import format_now, parse_now
-from raytx.project.settings import read_project, require_app
+from raytx.project.settings import format_now, parse_now, read_project, require_app
 
 
 def read(folder, text, **arguments):

@@ -6,15 +6,17 @@ open transaction.
 """
 
 import asyncio
+import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
+from queue import SimpleQueue
 from typing import Any, Final, NamedTuple
 
-from raytx.actors.runtime.databases.lanes.connection_thread import ConnectionThread, Done
 from raytx.actors.runtime.databases.lanes.job_runner import LanesReport
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
-from raytx.actors.runtime.databases.lanes.query_lanes import QueryLanes
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause
 from raytx.actors.runtime.databases.protocol.room import Allowance, LaneUse
@@ -22,7 +24,8 @@ from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import crash_mark_of
 from raytx.lending.savepoints.constraints import Deferrables
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.telemetry.watchdog import Watchdog
+from raytx.orchestrator.storage.app_sql import TransactionLostError
+from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 
 # An unused connection is closed after this time, unless it is the one that was used last.
 IDLE_S = 10.0
@@ -30,6 +33,72 @@ LOOK_S = 0.25
 _QUEUED: Final = Failure(
     FailureCause.NO_ROOM, ErrorCode.UNAVAILABLE, "the connection pooler has no free connection"
 )
+
+Done = Callable[[Any], None]
+
+# A query's time limit can interrupt its thread only between two waits.
+_WAIT_S: Final = 1.0
+
+
+class ConnectionThread:
+    """Runs tasks in order, and passes their results to the event loop that has created it.
+
+    Attributes:
+        idle_since_s: when its latest flow has ended; for its owner's use.
+    """
+
+    def __init__(self, lane: DatabaseLane, name: str, watchdog: Watchdog, failed: Done) -> None:
+        self.lane = lane
+        self.idle_since_s = 0.0
+        self._failed = failed
+        self._loop = asyncio.get_running_loop()
+        self._tasks = SimpleQueue[tuple[Callable[[], object], Done] | None]()
+        self._busy = ProgressCounter()
+        self._is_stopped = False
+        # The number of tasks whose results the loop has yet to receive.
+        self._unanswered = 0
+        thread = threading.Thread(
+            target=copy_context().run, args=(self._work,), name=name, daemon=True
+        )
+        thread.start()
+        watchdog.watch(
+            "handler",
+            lambda: self._busy.progress() if lane.runs_app_code else None,
+            lambda: thread.ident or 0,
+        )
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether the thread has no task, and its connection has no open transaction."""
+        return not (self._unanswered or self.lane.is_open)
+
+    def run(self, task: Callable[[], object], done: Done = lambda _: None) -> None:
+        self._unanswered += 1
+        self._tasks.put((task, done))
+
+    def stop(self) -> None:
+        """Drop the queued tasks and all further results, and close the connection."""
+        self._is_stopped = True
+        self._tasks.put(None)
+
+    def _work(self) -> None:
+        while (queued := self._tasks.get()) is not None and not self._is_stopped:
+            task, done = queued
+            try:
+                with self._busy:
+                    result = task()
+            except BaseException as error:  # noqa: BLE001 - the actor must not go on without it
+                done = self._failed
+                result = error
+            # The loop may be closed when a job returns after the deployment was stopped.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._deliver, done, result)
+        self.lane.close()
+
+    def _deliver(self, done: Done, result: object) -> None:
+        self._unanswered -= 1
+        if not self._is_stopped:
+            done(result)
 
 
 class _Login(NamedTuple):
@@ -311,3 +380,85 @@ class ThreadedDatabase:
         thread = self._unconnected()
         thread.run(thread.lane.connect, done)
         return thread.lane
+
+
+class QueryLanes:
+    """Any thread may use it. `make_room` is called if a query has found no room for its login.
+
+    Attributes:
+        is_full: whether a query waits for the connection of another, instead of opening one.
+    """
+
+    def __init__(self, shared: Shared, make_room: Callable[[], None]) -> None:
+        self.is_full = False
+        self._shared = shared
+        self._make_room = make_room
+        self._changed = threading.Condition()
+        # The connected lanes that are not in use, each with the time of its last query.
+        self._idle: list[tuple[DatabaseLane, float]] = []
+        # The lane of each thread that is running a query, or is logging in for one.
+        self._busy: dict[int, DatabaseLane] = {}
+        self._is_closed = False
+
+    def read(self, *arguments: Any) -> Any:
+        """See `DatabaseLane.read`."""
+        try:
+            return self._take().read(*arguments)
+        finally:
+            self._give_back()
+
+    def has_unused(self, idle_s: float) -> bool:
+        """Whether a lane has been idle for this long, other than the one that was used last."""
+        with self._changed:
+            return len(self._idle) > 1 and time.monotonic() - self._idle[0][1] >= idle_s
+
+    def close_unused(self, idle_s: float) -> None:
+        with self._changed:
+            while self.has_unused(idle_s):
+                lane, _ = self._idle.pop(0)
+                lane.close()
+
+    def close_idle(self) -> None:
+        with self._changed:
+            while self._idle:
+                lane, _ = self._idle.pop()
+                lane.close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.close_idle()
+
+    def _take(self) -> DatabaseLane:
+        with self._changed:
+            if lane := self._take_idle(waits=self.is_full):
+                return lane
+            lane = DatabaseLane(self._shared)
+            self._busy[threading.get_ident()] = lane
+        failure = lane.connect()
+        if failure is None:
+            return lane
+        self._give_back()
+        if other := self._take_idle(waits=True):
+            return other
+        if lane.lacks_room:
+            self._make_room()
+        raise TransactionLostError(failure.message)
+
+    def _take_idle(self, *, waits: bool) -> DatabaseLane | None:
+        with self._changed:
+            while waits and self._busy and not self._idle:
+                self._changed.wait(_WAIT_S)
+            if not self._idle:
+                return None
+            lane, _ = self._idle.pop()
+            self._busy[threading.get_ident()] = lane
+            return lane
+
+    def _give_back(self) -> None:
+        with self._changed:
+            lane = self._busy.pop(threading.get_ident(), None)
+            if lane is not None and lane.is_connected:
+                self._idle.append((lane, time.monotonic()))
+            self._changed.notify_all()
+        if self._is_closed:
+            self.close_idle()

@@ -14,11 +14,10 @@ from raytx.actors.runtime.databases.mysql.django_options import with_alias as wi
 from raytx.actors.runtime.databases.mysql.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import options_of as options_of
-from raytx.actors.runtime.databases.mysql.requirements import NO_WEB_SERVICE
+from raytx.actors.runtime.databases.mysql.requirements import NO_WEB_SERVICE, with_row_counts
 from raytx.actors.runtime.databases.mysql.requirements import check_database as check_database
 from raytx.actors.runtime.databases.mysql.requirements import ignored_settings as ignored_settings
 from raytx.actors.runtime.databases.mysql.requirements import server_of as server_of
-from raytx.actors.runtime.databases.mysql.row_counts import with_row_counts
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
 from raytx.actors.runtime.databases.port import Handler, Warn
 from raytx.hazards.rules import HazardRules

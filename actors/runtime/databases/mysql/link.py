@@ -1,28 +1,58 @@
-"""Sends raytx's own statements to MySQL, and returns a session to the state of a new one."""
+"""Sends raytx's own statements to MySQL, and returns a session to the state of a new one.
+
+This module also finds the commands that give a reset MySQL session the state of a new connection of
+the app. A reset forgets the login's settings, and does not run the server's `init_connect` again.
+raytx copies the variables that `init_connect` has set, since running it might log a login for each
+flow.
+"""
 
 import re
 from collections.abc import Callable, Mapping
+
+# ruff: noqa: S608 - the statements contain only the server's own names
+from contextlib import suppress
 from typing import Any, Final
 
 from pymysql.constants import COMMAND, ER
 
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.errors import (
+    Denied,
     MysqlError,
     Unavailable,
     UnfitServer,
     classifying,
 )
 from raytx.actors.runtime.databases.mysql.options import NOT_MARIADB, driver_options
-from raytx.actors.runtime.databases.mysql.session_state import SessionState
+from raytx.actors.runtime.databases.mysql.statements import statements_in
 from raytx.actors.runtime.databases.mysql.watched import MYSQL_LOGIN, watch_driver
 from raytx.actors.runtime.databases.port import IDLE_MS_MAX
 from raytx.lending.link import Link
-from raytx.lending.silence.verdicts import Login
+from raytx.lending.silence.routes import Login
 from raytx.lending.silence.watcher import Watch
 
 _OLDEST: Final = 8, 4
 _ROLES: Final = "SELECT CURRENT_ROLE()"
+
+_RESET: Final = (0x1F, "")
+_OF_LOGIN: Final = (
+    *("character_set_client", "character_set_results", "collation_connection"),
+    *("sql_mode", "time_zone", "wait_timeout"),
+)
+# These change by themselves, or follow from others.
+_DERIVED: Final = re.compile(
+    r"timestamp|statement_id|(warning|error)_count|identity|last_insert_id|character_set_connection"
+)
+_OF_THREAD: Final = "WHERE thread_id = PS_CURRENT_THREAD_ID() LIMIT 10000"
+# Outside a flow, raytx's statements must see only committed receipts, and leave nothing open.
+_OWN: Final = ("autocommit = 1", "transaction_isolation = 'READ-COMMITTED'", "completion_type = 0")
+# With other values, those statements could miss rows, or be refused.
+_NEUTRAL: Final = {"sql_select_limit": 2**64 - 1, "sql_safe_updates": 0, "sql_big_selects": 1}
+_TIMEOUTS: Final = {
+    "innodb_lock_wait_timeout": "lock_timeout_ms",
+    "lock_wait_timeout": "lock_timeout_ms",
+    "max_execution_time": "statement_timeout_ms",
+}
 
 
 class MysqlLink(Link):
@@ -158,3 +188,118 @@ def _text_of(value: object) -> str:
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     return "" if value is None else str(value)
+
+
+class SessionState:
+    """Takes a connection that has just logged in, and runs `init_command` on it.
+
+    Attributes:
+        commands: these reset the session, and prepare it for raytx's own statements.
+        in_flow: the assignments that then turn it into the app's session.
+        ignored: describes the settings that no step gets.
+    """
+
+    def __init__(self, db: MysqlDriver, init_command: str) -> None:
+        self._db = db
+        self.ignored = list[str]()
+        database, init_connect = self._values("DATABASE()", "@@init_connect")
+        login = _set(*self._assignments(*_OF_LOGIN))
+        self.commands = [_RESET, login]
+        if database:
+            self.commands.append((COMMAND.COM_INIT_DB, database))
+        if init_connect:
+            # The deploy's check names a missing privilege.
+            with suppress(Denied):
+                self._copy_init_connect(init_connect)
+        self._run_init_command(init_command)
+        self.database, self.sql_mode, *values = self._values(
+            "DATABASE()", "@@sql_mode", *map("@@{}".format, _NEUTRAL)
+        )
+        apps = {
+            name: own for name, own in zip(_NEUTRAL, values, strict=True) if own != _NEUTRAL[name]
+        }
+        self.in_flow = [f"{name} = {value}" for name, value in apps.items()]
+        own = [*_OWN, *(f"{name} = {_NEUTRAL[name]}" for name in apps)]
+        self._send(_set(*own))
+        if init_connect or init_command:
+            self._note_timeouts()
+            self.commands.append(_set(*own))
+        else:
+            self.commands[1] = COMMAND.COM_QUERY, ", ".join([login[1], *own])
+
+    def _copy_init_connect(self, script: str) -> None:
+        if re.search(r"\b(prepare|temporary)\b", script, re.IGNORECASE):
+            self.ignored.append("of the server's `init_connect`, steps get only the variables")
+        before = self._variables("variables_by_thread")
+        names = [name for name in before if not _DERIVED.fullmatch(name)]
+        assignments = dict(zip(names, self._assignments(*names), strict=True))
+        own = list(map(self._user_variable, self._variables("user_variables_by_thread")))
+        self._send(*self.commands)
+        after = self._variables("variables_by_thread")
+        copied = []
+        for assignment in [*(assignments[one] for one in names if before[one] != after[one]), *own]:
+            try:
+                self._send(_set(assignment))
+                copied.append(assignment)
+            except MysqlError as error:
+                if error.may_pass:
+                    raise
+                name = assignment.partition(" = ")[0]
+                self.ignored.append(
+                    f"its user cannot set {name} as the server's `init_connect` does"
+                )
+        if copied:
+            self.commands.append(_set(*copied))
+
+    def _run_init_command(self, script: str) -> None:
+        for number, statement in enumerate(statements_in(script), 1):
+            self.commands.append((COMMAND.COM_QUERY, statement))
+            try:
+                self._send(self.commands[-1])
+            except MysqlError as error:
+                if error.may_pass:
+                    raise
+                raise UnfitServer(
+                    f"statement {number} of its init_command fails: {error}"
+                ) from None
+
+    def _note_timeouts(self) -> None:
+        are_set = self._values(*(f"@@{name} <> @@GLOBAL.{name}" for name in _TIMEOUTS))
+        self.ignored += [
+            f"its `{attribute}` replaces the {name} from `init_command` or `init_connect`"
+            for (name, attribute), is_set in zip(_TIMEOUTS.items(), are_set, strict=True)
+            if is_set
+        ]
+
+    def _variables(self, table: str) -> dict[str, Any]:
+        columns = "CAST(variable_name AS BINARY), CAST(variable_value AS BINARY)"
+        rows = self._rows(f"SELECT {columns} FROM performance_schema.{table} {_OF_THREAD}")
+        return {name.decode(): value for name, value in rows}
+
+    def _assignments(self, *names: str) -> list[str]:
+        values = self._values(*map("@@SESSION.{}".format, names))
+        return [f"{name} = {self._db.escape(one)}" for name, one in zip(names, values, strict=True)]
+
+    def _user_variable(self, name: str) -> str:
+        name = f"@`{name.replace('`', '``')}`"
+        value, data, charset, collation = self._values(
+            *(f"{function}({name})" for function in ("", "hex", "charset", "collation"))
+        )
+        if isinstance(value, str):
+            return f"{name} = _{charset} X'{data}' COLLATE `{collation}`"
+        return f"{name} = {self._db.escape(value)}"
+
+    def _values(self, *expressions: str) -> list[Any]:
+        (row,) = self._rows(f"SELECT {', '.join(expressions)} LIMIT 1")
+        return [one.decode(errors="replace") if isinstance(one, bytes) else one for one in row]
+
+    def _rows(self, statement: str) -> Any:
+        return self._send((COMMAND.COM_QUERY, statement)).rows
+
+    def _send(self, *commands: tuple[int, str]) -> Any:
+        with classifying():
+            return self._db.send_together(list(commands))[-1]
+
+
+def _set(*assignments: str) -> tuple[int, str]:
+    return COMMAND.COM_QUERY, f"SET {', '.join(assignments)}"

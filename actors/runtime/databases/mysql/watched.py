@@ -10,8 +10,7 @@ from typing import Any, Final
 from raytx.actors.runtime.databases.mysql.driver import BareDriver
 from raytx.actors.runtime.databases.mysql.options import driver_options
 from raytx.lending.link import Link, as_text
-from raytx.lending.silence.routes import Route
-from raytx.lending.silence.verdicts import ListedSession, Login
+from raytx.lending.silence.routes import ListedSession, Login, Route
 from raytx.lending.silence.watcher import Watch
 from raytx.orchestrator.telemetry.event_log import silence_reporter
 

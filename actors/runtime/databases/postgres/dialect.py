@@ -19,7 +19,7 @@ from raytx.actors.runtime.databases.postgres.requirements import check_database 
 from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.hazards.rules import HazardRules
 from raytx.lending.link import Link
-from raytx.orchestrator.storage.postgres import full_server
+from raytx.orchestrator.storage.postgres import connection as store_connection
 from raytx.orchestrator.storage.postgres.reader_pool import session_at
 
 
@@ -46,7 +46,7 @@ def server_of(connection: DatabaseConnection, database: str) -> DatabaseServer:
 
 
 def explain_full_server(options: Mapping[str, Any], refusal: str) -> str:
-    return full_server.explain_full_server(refusal, session_at(options))
+    return store_connection.explain_full_server(refusal, session_at(options))
 
 
 def opener_for(connector: Connector) -> Callable[[str], DatabaseConnection]:

@@ -30,7 +30,6 @@ the service restarts, `_accept` answers the next step with DOUBTED, and the flow
 
 The other modules are off that path:
 
-- `step_failures`: a job of a step has failed.
 - `lost_runs`, `lost_receipts`, `lost_rows`: the log or the database has lost commits.
 - `lane_allocator`, `lane_queue`, `room`, `crowds`: there are fewer lanes than entries.
 - `rerun_lines`: a transaction has lost a serialization conflict.

@@ -1,5 +1,6 @@
 """The session of a `WebService`: the app runs the steps, and raytx finishes the transaction."""
 
+
 # ruff: noqa: S608 - the statements contain only numbers and quoted literals
 
 import secrets
@@ -8,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from http.cookiejar import Cookie
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 
 import httpx2
 import msgspec
@@ -23,6 +24,7 @@ from raytx.actors.runtime.databases.postgres.connection import (
     answers_row,
     literal,
 )
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import (
     BeginResult,
     ExecutionId,
@@ -33,7 +35,6 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 )
 from raytx.actors.runtime.databases.web import outcomes
 from raytx.actors.runtime.databases.web.client import MissingFieldError, StatusError, Web
-from raytx.actors.runtime.databases.web.early_vote import EarlyVote, EarlyWrite
 from raytx.actors.runtime.databases.web.envelope import (
     EndpointError,
     Prepare,
@@ -55,11 +56,13 @@ from raytx.actors.runtime.databases.web.open_transaction import (
 from raytx.actors.runtime.databases.web.web_hazards import WebHazards
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.hazards.rules import DEFAULT_RULES, HazardRules
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
 from raytx.orchestrator.storage.app_sql import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.tracer import current_traceparent
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import Command
 from raytx.orchestrator.wire.receipt_names import OrderName
 
 T = TypeVar("T")
@@ -77,6 +80,11 @@ _FLUSHED: Final = (
 _OWNER: Final = """
 SELECT current_user, nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
 WHERE pg_class.oid = 'raytx_receipts'::regclass"""
+
+_ADVICE: Final = (
+    "read first, and send all writes together with web.send_all, or set `stays_open = True` on the "
+    "service"
+)
 
 
 class WebSettings(Protocol):
@@ -437,3 +445,59 @@ def _jar_of(encoded: list[dict[str, Any]]) -> httpx2.Cookies:
     for fields in encoded:
         cookies.jar.set_cookie(Cookie(rest=fields.pop("_rest"), **fields))
     return cookies
+
+
+class EarlyWrite(NamedTuple):
+    """A step's prepared transaction. `proof` tells it from any other with the same name."""
+
+    command: Command
+    proof: str
+    # Whether it has written, locked and deferred nothing, so that a later request may replace it.
+    is_read: bool = False
+
+    @property
+    def vote(self) -> jobs.ExecutionId:
+        return jobs.ExecutionId(self.command.transaction, self.command.execution)
+
+
+class EarlyVote:
+    """The write of one execution at one service, from the reply `prepared` until the seal.
+
+    Only this write may be rolled back without a shard's word. Any other transaction with its name
+    may be a vote that a predecessor has sealed.
+    """
+
+    def __init__(self, service: str, advice: str = "") -> None:
+        self._service = service
+        self._advice = advice or _ADVICE
+        self._write: EarlyWrite | None = None
+
+    @property
+    def exists(self) -> bool:
+        return self._write is not None
+
+    def check_may_send(self, request: str) -> None:
+        """Refuse a request after a write. It would wait for the locks of its own flow."""
+        if self._write is not None:
+            message = (
+                f"step {self._write.command.step!r} has already written to service "
+                f"{self._service!r}, and a later request ({request}) could not see its rows: "
+                f"{self._advice}"
+            )
+            failure = jobs.Failure(jobs.FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
+            raise jobs.StepFailedError(failure)
+
+    def take_read(self) -> EarlyWrite | None:
+        return self.take() if self._write and self._write.is_read else None
+
+    def note_prepared(self, write: EarlyWrite) -> None:
+        assert self._write is None
+        self._write = write
+
+    def take(self, position: int = 0) -> EarlyWrite | None:
+        """Give up the write for a rollback or the seal, unless its step is before `position`."""
+        write = self._write
+        if write is None or write.command.position < position:
+            return None
+        self._write = None
+        return write

@@ -16,7 +16,7 @@ from raytx.actors.runtime.databases.port import SpecialCase
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.hazards.rules import Hazard, HazardRules, tagged
 from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.query_steps import is_query, query_method
+from raytx.orchestrator.wire.step_names import is_query, query_method
 from raytx.testing.contract.databases.joined_steps import joined_name
 
 _UNACCEPTED: Final = re.compile(r"(\S+) accepted no request")

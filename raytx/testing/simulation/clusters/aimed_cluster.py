@@ -3,18 +3,35 @@
 An event is the sending or receiving of a kind of message, a write or sync of a store, or a
 situation. Each schedule draws which kinds of event are its targets. A target is struck less often
 each time that it occurs, so a rare kind gets nearly as many faults as a common one.
+
+This module also names the contents of a message, so that faults can be aimed at any kind of them.
+The names come from the protocol's own types, so a new method, record or status needs no entry here.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from functools import lru_cache, partial
+from typing import Any
 
+import msgspec
+
+from raytx.orchestrator.wire.erasure import EraseRequest
+from raytx.orchestrator.wire.log_messages import AppendRequest, RedoReply, TakeReply
+from raytx.orchestrator.wire.messages import (
+    BUILT_IN,
+    Command,
+    CommandBatch,
+    Position,
+    ReplyBatch,
+    Wire,
+)
+from raytx.orchestrator.wire.records import Decided
 from raytx.testing.budget import OutOfTime, checkpoint, left_s
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.message_kinds import content_of, kinds_of, name_of, work_in
+from raytx.testing.simulation.decoders import APPEND, COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.fault_options import Options, forks_of
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -29,6 +46,19 @@ _LENGTHS_MS = (30, 400, 2_000, 4_000)
 # because a crash would discard whatever rare state the processes have in memory.
 _FORK_EVENTS = (1, 1, 1, 2, 3, 5, 8, 20, 0, 0, 0, 0)
 _BUSY_EVENTS = 24
+
+_IDLE = ("poll", "nothing")
+_DECODERS: dict[str, msgspec.msgpack.Decoder[Any]] = {
+    "commands": COMMANDS,
+    "replies": REPLIES,
+    "append": APPEND,
+    "inquire": INQUIRIES,
+    "erase": msgspec.msgpack.Decoder(EraseRequest),
+    "answer to inquire": COMMANDS,
+    "answer to redo": msgspec.msgpack.Decoder(RedoReply),
+    "answer to take": msgspec.msgpack.Decoder(TakeReply),
+    "answer to position": msgspec.msgpack.Decoder(Position),
+}
 
 
 class AimedCluster(SimulatedCluster):
@@ -260,3 +290,57 @@ class AimedCluster(SimulatedCluster):
     def _length_ms(self, fault: str) -> int:
         most_ms = self.rng.pick(f"length of {fault}", _LENGTHS_MS)
         return self.rng.between(f"length of {fault}", most_ms // 3, most_ms)
+
+
+def name_of(message: NetworkMessage) -> str:
+    return f"answer to {message.call.method}" if message.method == "answer" else message.method
+
+
+def content_of(message: NetworkMessage) -> Any:
+    """Return the decoded body, or None for an error or a message that nobody looks into."""
+    return _decoded(name_of(message), message.body) if isinstance(message.body, bytes) else None
+
+
+def kinds_of(message: NetworkMessage) -> list[str]:
+    """Return each kind of command, reply or record in a batch, or else the message's name."""
+    if message.method in _IDLE:
+        return []
+    name = name_of(message)
+    return _kinds(name, message.body) if isinstance(message.body, bytes) else [name]
+
+
+def _decoded(name: str, body: bytes) -> Any:
+    return _DECODERS[name].decode(body) if name in _DECODERS else None
+
+
+# Each message is named when it is sent, when it is transmitted, and when it arrives.
+@lru_cache(maxsize=64)
+def _kinds(name: str, body: bytes) -> list[str]:
+    content = _decoded(name, body)
+    kinds = dict.fromkeys(_kinds_in(content))
+    return [*kinds] or [f"{name} with {work}" for work in work_in(content)] or [name]
+
+
+def work_in(content: object) -> list[str]:
+    """Name the fields of a message that list transactions, votes or the like, and are not empty."""
+    fields = msgspec.structs.asdict(content) if isinstance(content, Wire) else {}
+    lists = ((name, value) for name, value in fields.items() if value and isinstance(value, list))
+    return [name for name, items in lists if isinstance(items[0], Wire)]
+
+
+def _kinds_in(content: object) -> Iterator[str]:
+    if isinstance(content, CommandBatch):
+        yield from map(_kind_of_command, content.commands)
+    elif isinstance(content, ReplyBatch):
+        yield from (f"{reply.status.name} to {reply.kind.name}" for reply in content.replies)
+    elif isinstance(content, AppendRequest):
+        for record in (record.record for record in content.records):
+            name = type(record).__name__
+            yield f"{name} {record.decision.name}" if isinstance(record, Decided) else name
+
+
+def _kind_of_command(command: Command) -> str:
+    if not command.execution:
+        return command.kind.name
+    what = command.operation if command.operation in BUILT_IN else "a locking step"
+    return f"{command.kind.name} of {what}"

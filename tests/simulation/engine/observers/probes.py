@@ -42,7 +42,7 @@ from raytx.orchestrator.wire.records import (
     Woken,
     resume_step,
 )
-from raytx.testing.simulation.clusters.message_kinds import content_of, name_of
+from raytx.testing.simulation.clusters.aimed_cluster import content_of, name_of
 from raytx.testing.simulation.decoders import APPENDED
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.world import World

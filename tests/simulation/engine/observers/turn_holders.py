@@ -6,8 +6,7 @@ from collections.abc import Container
 
 from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.wire.query_steps import is_query
-from raytx.orchestrator.wire.turns import TURNS
+from raytx.orchestrator.wire.step_names import TURNS, is_query
 
 _FINISHED = (Status.ACK, Status.APPLIED)
 # A service and a step, or a service and "" for all steps that take locks there.

@@ -19,9 +19,8 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     Status,
 )
-from raytx.orchestrator.wire.query_steps import is_query
 from raytx.orchestrator.wire.records import Decided, Decision, FlowRecords, StoredTransaction
-from raytx.orchestrator.wire.turns import TURNS
+from raytx.orchestrator.wire.step_names import TURNS, is_query
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.service import SimulatedService

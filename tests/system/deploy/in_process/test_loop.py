@@ -5,8 +5,7 @@ import gc
 import weakref
 from contextvars import Context
 
-from raytx.deploy.in_process.clock import DebuggerClock
-from raytx.deploy.in_process.loop import LIFETIME, Lifetime, SharedLoop
+from raytx.deploy.in_process.loop import LIFETIME, DebuggerClock, Lifetime, SharedLoop
 
 
 def test_an_ended_actor_that_refers_to_its_task_is_freed():

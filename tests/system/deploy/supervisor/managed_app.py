@@ -12,7 +12,7 @@ from psycopg import Connection
 from pydantic import BaseModel
 
 from raytx import App, Call, DatabaseService, Flow, Service, Tx
-from raytx.deploy.processes import own_command, stop_limit
+from raytx.deploy.processes import own_command
 
 FOLDER = Path(os.environ.get("FOLDER", "."))
 if dsn := os.environ.get("TRACKER"):
@@ -21,11 +21,11 @@ if dsn := os.environ.get("TRACKER"):
     logging.basicConfig()
     sentry_sdk.init(dsn)
 if os.environ.get("IS_IMPATIENT"):
-    stop_limit.IMPATIENCE_S_MIN = 0.5
+    own_command.IMPATIENCE_S_MIN = 0.5
     own_command.EXIT_HANDLERS_S_MAX = 0.5
 if limit_s := os.environ.get("STOP_S_MAX"):
-    stop_limit.STOP_S_MAX = float(limit_s)
-    stop_limit.EXIT_S_MAX = 3_600
+    own_command.STOP_S_MAX = float(limit_s)
+    own_command.EXIT_S_MAX = 3_600
 
 
 class Order(BaseModel):

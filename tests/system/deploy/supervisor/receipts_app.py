@@ -10,7 +10,7 @@ from django.db import connection, transaction
 from pydantic import RootModel
 
 from raytx import App, DjangoService, Flow, Tx
-from raytx.deploy.processes import stop_limit
+from raytx.deploy.processes import own_command
 
 FOLDER = Path(os.environ["FOLDER"])
 # The test's own process imports this module too, as a client.
@@ -18,7 +18,7 @@ if "COMMITS_LAST" in os.environ:
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": "x"}
     settings.configure(DATABASES={"default": database})
     django.setup()
-    stop_limit.IMPATIENCE_S_MIN = 0.5
+    own_command.IMPATIENCE_S_MIN = 0.5
 
 
 class Site(DjangoService):

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from polling import WAIT_S
-from raytx.deploy.connection.gateway_client import ask
+from raytx.deploy.gateway_client import ask
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc import open_port, server
 from raytx.orchestrator.rpc.connection import Session, open_session, pinning_context

@@ -10,7 +10,7 @@ from raytx.admin.health.abort_jumps import SHOWN_MS, abort_jumps
 from raytx.admin.health.diagnosis import advise, is_healthy
 from raytx.admin.health.failing_flows import FailingFlow
 from raytx.admin.health.observation import Observed
-from raytx.deploy.reloads.releases import following
+from raytx.deploy.record import following
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Definitions, DeployedRelease
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -13,7 +13,7 @@ from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
 from raytx.admin.health.abort_kinds import abort_kind
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
 from raytx.orchestrator.wire.messages import Command, Kind
 

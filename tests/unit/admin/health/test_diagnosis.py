@@ -14,7 +14,7 @@ from raytx.admin.health.deployment_rules import RESTARTS_MAX
 from raytx.admin.health.diagnosis import RULES, advise, is_healthy
 from raytx.admin.health.failing_flows import FailingFlow
 from raytx.admin.health.observation import Observed, describe_pause, unauthenticated_address
-from raytx.deploy.remedies import RunMode
+from raytx.deploy.record import RunMode
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import PROVIDER_IS_DOWN, PROVIDER_REPLAYS
 from raytx.orchestrator.storage.data_directory import DataDirectory

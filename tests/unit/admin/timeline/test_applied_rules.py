@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from raytx.admin.timeline.applied_rules import EXPLANATIONS
 from raytx.admin.timeline.history import timeline, with_live_state
-from raytx.admin.timeline.rule_texts import EXPLANATIONS
 from raytx.console.security import Access
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.policy.verdicts import RuleName

@@ -11,10 +11,10 @@ import ray
 
 from raytx.actors.shop import app as shop
 from raytx.deploy.check.app_definitions import definitions_of
+from raytx.deploy.processes.ray_head import Head
 from raytx.deploy.record import actor_names
 from raytx.deploy.supervisor import deployment
 from raytx.deploy.supervisor.launcher import Launcher
-from raytx.deploy.supervisor.ray_head import Head
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -9,8 +9,8 @@ from pydantic import BaseModel
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
 from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.settings import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import (
     Command,

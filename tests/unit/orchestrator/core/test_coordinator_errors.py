@@ -20,8 +20,8 @@ from raytx.orchestrator.core.state.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.timers import BUCKET_MS, Timers
 from raytx.orchestrator.definitions.definition import check_key, encode_plain
-from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS
 from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.settings import SERVICE_LIMITS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryBudget, RetryPolicy
 from raytx.orchestrator.wire.ids import (

@@ -14,8 +14,8 @@ from loguru import logger
 
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import app
+from raytx.deploy.processes.ray_head import write_private
 from raytx.deploy.start_stop import _log_path
-from raytx.deploy.supervisor.ray_head import write_private
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables

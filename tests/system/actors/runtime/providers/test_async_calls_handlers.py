@@ -30,7 +30,7 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Call, NotYet, Refused, Service, State
 from raytx.deploy.in_process.external_calls import AppLoopThread
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

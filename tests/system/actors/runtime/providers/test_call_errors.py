@@ -17,7 +17,7 @@ from raytx.actors.runtime.providers.call_errors import (
 )
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.wire.reasons import Reason
 
 # This status makes the server close the connection without an answer.

@@ -9,13 +9,13 @@ from pydantic import BaseModel
 
 from polling import WAIT_S, async_until
 from raytx import Call, Service
-from raytx.actors.runtime.providers import last_requests, thread_jobs
+from raytx.actors.runtime.providers import hung_calls, thread_jobs
 from raytx.actors.runtime.providers.async_calls import CALLS_AT_ONCE_MAX, AsyncCalls, CallThread
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
 from raytx.deploy.in_process.external_calls import AppLoopThread
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.wire.messages import Command, Kind
 
 CALL_MS = 100
@@ -122,7 +122,7 @@ async def test_only_the_last_rollback_waits_for_the_thread(sdk, thread, operatio
 async def test_a_hung_thread_delays_the_rollback_for_a_limited_time(
     sdk, thread, events, monkeypatch
 ):
-    monkeypatch.setattr(last_requests, "THREADS_S_MAX", 3 * last_requests.THREADS_POLL_S)
+    monkeypatch.setattr(hung_calls, "THREADS_S_MAX", 3 * hung_calls.THREADS_POLL_S)
     calls = sdk.calls_on(thread)
     calls.start(work(Kind.PREPARE, "plain"))
     await async_until(lambda: sdk.happened)

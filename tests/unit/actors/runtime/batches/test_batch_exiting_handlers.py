@@ -20,7 +20,7 @@ from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.definition import BuilderError, Context, Step, encode_plain
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.wire.ids import make_id

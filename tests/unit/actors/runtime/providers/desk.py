@@ -15,7 +15,7 @@ from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.wire.messages import Command, Kind
 
 EMPTY = encode_plain({})

@@ -20,7 +20,7 @@ from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, UNASKED, Handled, W
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.retry import REMIND_MS
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status

@@ -13,7 +13,7 @@ from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Service
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.wire.messages import Command, Kind
 
 STEPS = 200

@@ -13,7 +13,7 @@ import urllib3
 
 from raytx.actors.runtime.providers.call_errors import is_unreachable
 from raytx.actors.runtime.providers.provider import Provider
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
 
 

@@ -1,4 +1,4 @@
-"""Shared by the tests of `inbox.py` in tests/unit and tests/cpu."""
+"""Shared by the tests of `Inbox` in tests/unit and tests/cpu."""
 
 from datetime import timedelta
 

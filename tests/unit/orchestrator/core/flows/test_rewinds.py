@@ -10,7 +10,7 @@ from raytx.orchestrator.wire.records import (
     Staged,
     StepAnswer,
 )
-from raytx.orchestrator.wire.turns import JOIN, TURNS, WAIT
+from raytx.orchestrator.wire.step_names import JOIN, TURNS, WAIT
 from unit.orchestrator.core.chain_bench import ChainBench
 
 

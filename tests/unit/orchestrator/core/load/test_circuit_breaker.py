@@ -15,7 +15,7 @@ from raytx.orchestrator.core.load.circuit_breaker import (
     BreakerState,
     Cause,
 )
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.settings import BreakerPolicy
 
 POLICY = BreakerPolicy(failures=3, silent_ms=4_000, probe_ms=1_000)
 

@@ -9,7 +9,7 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.load.service_limits import STALLED_MS, ServiceLimits
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
+from raytx.orchestrator.definitions.settings import ServiceLimitsPolicy
 from raytx.orchestrator.retry import (
     BUDGET_PER_S,
     BUDGET_TOKENS_MAX,
