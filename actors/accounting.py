@@ -1,4 +1,4 @@
-"""Accounts and audit checks that the services of both example apps share."""
+"""Accounts and audit checks that the example shop's services share."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping

@@ -20,12 +20,11 @@ from raytx.loadgen.clients.event_sender import event_bodies
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.appends import Appends
-from raytx.loadgen.workloads.apps import APPEND, BANK, example_app
+from raytx.loadgen.workloads.apps import APPEND, example_app
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.loadgen.workloads.custom_flow import Samples
 from raytx.loadgen.workloads.online_retail_csv import Return, Trace, match_returns, read_trace
 from raytx.loadgen.workloads.retail import DISTINCT_MAX, LineRange, OrderProfile, make_baskets
-from raytx.loadgen.workloads.transfers import Transfers
 from raytx.loadgen.workloads.workload import ShopWorkload, Source, new_run
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
@@ -101,8 +100,8 @@ class LoadPlan:
 
     def _workload_problems(self) -> Iterator[str]:
         is_shop = self.workload in list(OrderProfile)
-        if not is_shop and self.workload not in (BANK, APPEND) and ":" not in self.workload:
-            known = f"{', '.join(OrderProfile)}, {BANK}, {APPEND}, or your own as MODULE:FLOW"
+        if not is_shop and self.workload != APPEND and ":" not in self.workload:
+            known = f"{', '.join(OrderProfile)}, {APPEND}, or your own as MODULE:FLOW"
             yield f"--workload: there is no workload {self.workload!r}: choose from {known}"
         if self.events and ":" not in self.workload:
             yield "--event is for your own flows: also give --workload MODULE:FLOW"
@@ -323,8 +322,6 @@ def _event_bodies(plan: LoadPlan) -> dict[str, Any]:
 def _generated(plan: LoadPlan, run: str) -> Source:
     orders = plan.orders_made
     seed = plan.seed + plan.index
-    if plan.workload == BANK:
-        return Transfers(orders=orders, run=run, seed=seed, share=plan.stock_share)
     if plan.workload == APPEND:
         return Appends(orders=orders, run=run, seed=seed, flow=plan.flow)
     if ":" in plan.workload:

@@ -158,7 +158,6 @@ _DATABASES = ("mysql", "web", "prepared", "simulation", "state", "tools", "stori
 # The subjects that use each part of the repository. The longest match wins. All subjects use the
 # other parts, such as the core and `raytx/testing/`.
 USERS = {
-    "actors/bank/": ("loadgen", "chaos", "ray", "simulation", "state", "tools"),
     "actors/database_service.py": _DATABASES,
     "actors/runtime/databases/": _DATABASES,
     "actors/runtime/databases/mysql/": ("mysql",),

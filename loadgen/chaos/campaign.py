@@ -22,7 +22,7 @@ from rich.console import Console
 
 from raytx.actors.service import Service
 from raytx.admin.audit.auditor import audit
-from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
+from raytx.loadgen.chaos.chaos_workload import APPENDS, WAIT_MS, LoadOptions
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import Targets, require_unused
 from raytx.loadgen.chaos.follower import FeedFollower
@@ -39,7 +39,7 @@ from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView, R
 from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.evidence import Evidence
-from raytx.loadgen.workloads.apps import APPEND, DATABASES, MIXED
+from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.settings import Settings, make_settings
@@ -79,6 +79,9 @@ class Fault(ABC):
     campaign: Campaign
     # If set, every round must have injected a fault of this kind.
     kind: FaultKind | None = None
+    # The class that makes the list appends, and whether the app can answer a snapshot.
+    appends = APPENDS
+    takes_snapshots = True
 
     def __init__(self, options: ChaosOptions, rounds: int) -> None:
         self.options = options
@@ -245,7 +248,8 @@ class Campaign:
             concurrency=options.concurrency,
             workload=options.workload,
             flows=options.has_flows,
-            snapshots=has_snapshots and options.workload != DATABASES,
+            snapshots=has_snapshots and fault.takes_snapshots,
+            appends=fault.appends,
         )
         self.deployed = deployed
         self.targets = Targets(data)
@@ -364,7 +368,7 @@ class Campaign:
             yield from ("serial_replays", "serial_snapshots")
         if self._isolates:
             yield from ("serial_replays", "serial_transactions")
-        if load.workload in (APPEND, MIXED, DATABASES):
+        if load.workload in (APPEND, MIXED):
             yield "list_transactions"
         if load.flows:
             yield from ("woken_by_event", "woken_without_event")

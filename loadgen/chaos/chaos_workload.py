@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count, cycle
+from pkgutil import resolve_name
 from typing import Any
 
 import msgspec
@@ -25,8 +26,8 @@ from raytx.client.client import Client
 from raytx.client.handle import AnswerHandle, Handle
 from raytx.loadgen.chaos.recovery_times import NEEDED_BY_ORDERS, RecoveryTimer
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, RecordedClient
-from raytx.loadgen.workloads.appends import Appends, SqlAppends
-from raytx.loadgen.workloads.apps import APPEND, DATABASES, MIXED
+from raytx.loadgen.workloads.appends import Appends
+from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
 from raytx.loadgen.workloads.workload import (
     PLACE_ORDER,
@@ -41,6 +42,7 @@ from raytx.orchestrator.wire.ids import partition_of_key
 
 BASKETS = 10_000
 # The number of orders reserved as probes. Each is placed once, right after a kill.
+APPENDS = "raytx.loadgen.workloads.appends:Appends"
 PROBES = 10_000
 # One SKU in SCARCE_ONE_IN is scarce: its stock covers only 1/SCARCE_PART of the demand.
 SCARCE_ONE_IN = 8
@@ -84,6 +86,7 @@ class LoadOptions(msgspec.Struct, kw_only=True):
     workload: str = "retail"
     flows: bool = False
     snapshots: bool = False
+    appends: str = APPENDS
 
 
 class ChaosWorkload:
@@ -98,11 +101,11 @@ class ChaosWorkload:
         self._flows = options.flows
         self.shop = None
         self.lists = None
-        if options.workload not in (APPEND, DATABASES):
+        if options.workload != APPEND:
             lines = parse_lines(options.lines)
             self.shop = make_workload(self.run, options.seed, options.orders, lines)
-        if options.workload in (APPEND, MIXED, DATABASES):
-            kind = SqlAppends if options.workload == DATABASES else Appends
+        if options.workload in (APPEND, MIXED):
+            kind: type[Appends] = resolve_name(options.appends)
             seed = options.seed
             flows = options.flows
             self.lists = kind(orders=self.orders, run=self.run, seed=seed, flow=flows)

@@ -60,10 +60,10 @@ class FaultKind(StrEnum):
     ROLLBACK = "rollback"
     # SIGKILL of every process on a machine, which also loses its disk. For --nodes and --replicas.
     NODE = "node"
-    # SIGSTOP of a node's raylet. The node's actors keep running alongside their successors. Used
-    # only by --zombies.
+    # SIGSTOP of a node's raylet. The node's actors keep running alongside their successors. Only
+    # raytx's own tests have this kind, and the next.
     ZOMBIE = "zombie"
-    # A node's packets are dropped. Used only by --partitions.
+    # A node's packets are dropped.
     PARTITION = "partition"
     # The PostgreSQL primary crashes, and its standby is promoted. Used only by --failovers.
     FAILOVER = "failover"
@@ -88,7 +88,7 @@ ONE_ACTOR = frozenset(
 )
 # Faults that crash the server of `--postgres`.
 SERVER_KINDS = frozenset({FaultKind.WAL_WRITER, FaultKind.BACKEND})
-# Faults of the servers of `--workload databases`.
+# Faults of the services' own servers, which only raytx's own tests inject.
 DATABASE_KINDS = frozenset({FaultKind.DATABASE, FaultKind.CONNECTIONS})
 # Faults that lose unsynced writes. They need a deployment that the run has prepared for that.
 LOSS_KINDS = SERVER_KINDS | {FaultKind.POWER, FaultKind.BLACKOUT}

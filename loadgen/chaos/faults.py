@@ -1,21 +1,18 @@
-"""The kinds of chaos runs: planned faults, failovers, killed nodes, zombies and partitions."""
+"""The kinds of chaos runs: planned faults, failovers, killed nodes and lost replicas."""
 
 import json
 import os
 import shutil
-import signal
 import sys
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-
-import ray.util
 
 from raytx.deploy.connection.attachment import attach
 from raytx.deploy.record import POLL_S
@@ -36,33 +33,20 @@ from raytx.loadgen.chaos.fault_plan import (
     parse_kinds,
     refuse_file_faults,
 )
-from raytx.loadgen.chaos.find_processes import send
 from raytx.loadgen.chaos.inject import FaultInjector, has_strace
 from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.options import ChaosOptions
-from raytx.loadgen.chaos.own_databases import OwnDatabases
-from raytx.loadgen.chaos.ray_cluster import (
-    SHARD,
-    STORE,
-    Drop,
-    MachineCluster,
-    Network,
-    RayCluster,
-    RayNode,
-)
+from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, is_waited_for
 from raytx.loadgen.chaos.replica_set import TAKEOVERS, ReplicaSet
 from raytx.loadgen.chaos.report import RequiredFaults
-from raytx.loadgen.chaos.worker_faults import WorkerFaults
 from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
 from raytx.loadgen.evidence import Evidence
-from raytx.loadgen.workloads.apps import DATABASES
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.processes import ProcessId, is_alive, wait_for_exit
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -76,55 +60,6 @@ _SEPARATE = (
 )
 
 
-def choose_fault(options: ChaosOptions) -> Fault:
-    """Return the kind of run that the options select; raise E_INVALID_INPUT if options conflict."""
-    if conflict := _conflict(options):
-        raise invalid_input(conflict)
-    is_separate = options.failovers or options.zombies or options.partitions
-    if options.workload == DATABASES and (is_separate or options.app):
-        raise invalid_input(
-            "--workload databases has its own app and servers: drop --app, --failovers, "
-            "--zombies and --partitions"
-        )
-    if options.failovers:
-        return Failovers(options, options.failovers)
-    if options.nodes:
-        kind = KilledWorkers if options.workload == DATABASES else KilledNodes
-        return kind(options, max(round(options.minutes * 60 / ROUND_S), 1))
-    if options.replicas:
-        return LostReplicas(options)
-    if options.zombies:
-        return Zombies(options, options.zombies)
-    if options.partitions:
-        return Partitions(options, options.partitions)
-    return PlannedFaults(options)
-
-
-def _conflict(options: ChaosOptions) -> str:  # noqa: PLR0911 - one for each rule
-    planned = options.faults or options.disk_mb or options.rpc_percent or options.postgres
-    loses_nodes = options.zombies or options.partitions
-    if options.lag_ms and not options.failovers:
-        return "--lag-ms needs --failovers"
-    if options.replicas and any(
-        (options.failovers, options.nodes, options.data, planned, loses_nodes)
-    ):
-        return f"--replicas {_SEPARATE}"
-    if (options.failovers and options.nodes) or (
-        (options.failovers or options.nodes) and (options.data or planned or loses_nodes)
-    ):
-        return f"--{'nodes' if options.nodes else 'failovers'} {_SEPARATE}"
-    if options.postgres and (options.data or options.disk_mb):
-        return "--postgres starts its own server: drop --data and --disk-mb"
-    if options.zombies and options.partitions:
-        return "--zombies and --partitions are separate runs: drop one of them"
-    if loses_nodes and planned:
-        return (
-            "--faults, --disk-mb, --postgres and --rpc-percent cannot be combined with --zombies "
-            "or --partitions"
-        )
-    return ""
-
-
 class PlannedFaults(Fault):
     """`--minutes`: injects as many planned process and disk faults as fit into the time."""
 
@@ -135,10 +70,13 @@ class PlannedFaults(Fault):
     RARE_PER_MINUTE = 10
     # Ray's name for a call of an actor.
     _PUSH_TASK = "CoreWorkerService.grpc_client.PushTask"
+    # A subclass may inject further kinds of fault.
+    own_kinds = frozenset[FaultKind]()
+    injector_class = FaultInjector
 
     def __init__(self, options: ChaosOptions) -> None:
         minutes = options.minutes
-        kinds = possible_kinds(options)
+        kinds = possible_kinds(options, self.own_kinds)
         shards = [f"shard-{index}" for index in range(options.shards)]
         actors = ["log", *load_app(options.app_path).by_service, *shards]
         self._plan = make_plan(options.seed, minutes * 60, actors, kinds)
@@ -146,7 +84,6 @@ class PlannedFaults(Fault):
         self.seconds = minutes * 60
         self._losses: LostWrites | None = None
         self._deploys: Deploys | None = None
-        self._databases: OwnDatabases | None = None
         self._environment: Mapping[str, str] = os.environ
         commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
         # When --faults restricts the kinds of fault, the head may be down most of the time, so
@@ -173,8 +110,6 @@ class PlannedFaults(Fault):
         }
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        if self.options.workload == DATABASES:
-            self._databases = OwnDatabases(stack, self.evidence)
         if self.options.postgres:
             server = stack.enter_context(PostgresServer())
             data = _temporary_location([server], self.evidence, stack)
@@ -245,9 +180,6 @@ class PlannedFaults(Fault):
                 yield "no lost call was noticed"
         if self._deploys is not None:
             yield from self._deploys.problems()
-        if self._databases is not None:
-            with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
-                yield from self._databases.problems(stored.record for stored in log.records())
         if self._losses is not None:
             yield from self._losses.problems()
         if self.options.postgres and self.campaign.deployed.place.losses():
@@ -256,20 +188,20 @@ class PlannedFaults(Fault):
     @cached_property
     def _injector(self) -> FaultInjector:
         campaign = self.campaign
-        return FaultInjector(
+        return self.injector_class(
             campaign.targets,
             campaign.load,
             campaign.deployed.up,
             campaign.record,
             self._losses,
             in_blackout=campaign.follower.without_power,
-            databases=self._databases,
         )
 
 
-def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
+def possible_kinds(
+    options: ChaosOptions, own: frozenset[FaultKind] = frozenset()
+) -> frozenset[FaultKind]:
     """Return the kinds of fault to plan, or raise if a requested kind is impossible here."""
-    own = DATABASE_KINDS if options.workload == DATABASES else frozenset()
     named = parse_kinds(options.faults, (PLANNED - DATABASE_KINDS) | own)
     full_disk = {FaultKind.FULL_DISK} if options.disk_mb else set()
     kinds = named or USUAL | full_disk | own
@@ -489,32 +421,6 @@ def _temporary_location(
     return path
 
 
-class KilledWorkers(KilledNodes):
-    """`--nodes` with `--workload databases`: each round first kills and freezes workers."""
-
-    def describe(self) -> str:
-        return f"{super().describe()}, each after one worker is killed and another is frozen"
-
-    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        self._databases = OwnDatabases(stack, self.evidence)
-        deployed = super().deploy(data, stack)
-        self._workers = WorkerFaults(self, self._cluster, self._deployment)
-        kinds = (FaultKind.NODE, FaultKind.KILL, FaultKind.STOP)
-        self.required = RequiredFaults(others=dict.fromkeys(kinds, self.rounds))
-        return deployed
-
-    def inject(self, number: int) -> None:
-        self.campaign.view.begin(number, "one worker is killed, and another is frozen")
-        self._workers.inject(number)
-        super().inject(number)
-
-    def verify(self) -> Iterator[str]:
-        yield from super().verify()
-        yield from self._workers.problems()
-        with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
-            yield from self._databases.problems(entry.record for entry in log.records())
-
-
 class LostReplicas(Fault):
     """`--replicas`: the active replica is killed, frozen, cut off and redeployed, in turn.
 
@@ -525,7 +431,6 @@ class LostReplicas(Fault):
     def __init__(self, options: ChaosOptions) -> None:
         super().__init__(options, max(round(options.minutes * 60 / ROUND_S), len(TAKEOVERS)))
         self.required = RequiredFaults(others=dict.fromkeys(TAKEOVERS, 1))
-        self._databases: OwnDatabases | None = None
 
     def describe(self) -> str:
         return f"{self.rounds} takeovers among {self.options.replicas} instances"
@@ -534,8 +439,6 @@ class LostReplicas(Fault):
         options = self.options
         settings = self.settings()
         assert options.replicas is not None
-        if options.workload == DATABASES:
-            self._databases = OwnDatabases(stack, self.evidence)
         server = stack.enter_context(PostgresServer(max_connections="300"))
         location = _temporary_location([server], self.evidence, stack)
         folder = self.evidence.folder("replicas")
@@ -564,195 +467,31 @@ class LostReplicas(Fault):
 
     def verify(self) -> Iterator[str]:
         yield from self._replicas.problems_after_down()
-        if self._databases is not None:
-            with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
-                yield from self._databases.problems(entry.record for entry in log.records())
 
 
-class _LostNodes(Fault):
-    """A run in which Ray loses contact with a node whose actors keep running."""
-
-    _SUCCESSOR_S_MAX = 60.0
-    _cluster: RayCluster
-
-    def _deploy(self, data: Path, command: Sequence[str] = ()) -> CliDeployment:
-        return CliDeployment(
-            data,
-            self.options.app_path,
-            self.settings(store_resource=STORE, shard_resource=SHARD),
-            address=self._cluster.address,
-            environment=self._cluster.environment,
-            command=command,
-        )
-
-    def _fullest(self, nodes: Sequence[RayNode]) -> tuple[RayNode, dict[str, ProcessId]]:
-        """Return the node with the most shards, and the actors on that node.
-
-        On a tie, the node with the most actors is chosen.
-        """
-        running = self.campaign.targets.running()
-        placed = [
-            (node, {actor: process for actor, process in running.items() if node.hosts(process)})
-            for node in nodes
-        ]
-        return max(
-            placed, key=lambda placement: (sum(map(_is_shard, placement[1])), len(placement[1]))
-        )
-
-    def _await_successors(self, actors: Mapping[str, ProcessId]) -> list[str]:
-        """Wait until Ray has restarted the actors elsewhere; return the actors that ran twice."""
-        successors = self.campaign.targets.successors(actors, self._SUCCESSOR_S_MAX)
-        return [actor for actor, _ in successors if is_alive(actors[actor])]
-
-    def _say_counts(self) -> None:
-        counts = (f"{name.replace('_', ' ')} {number}" for name, number in self.counts.items())
-        self.campaign.view.say(", ".join(counts))
+def choose_fault(
+    options: ChaosOptions,
+    planned: type[PlannedFaults] = PlannedFaults,
+    nodes: type[KilledNodes] = KilledNodes,
+    replicas: type[LostReplicas] = LostReplicas,
+) -> Fault:
+    """Return the kind of run that the options select; raise E_INVALID_INPUT if options conflict."""
+    if conflict := _conflict(options):
+        raise invalid_input(conflict)
+    if options.failovers:
+        return Failovers(options, options.failovers)
+    if options.nodes:
+        return nodes(options, max(round(options.minutes * 60 / ROUND_S), 1))
+    return replicas(options) if options.replicas else planned(options)
 
 
-class Zombies(_LostNodes):
-    """`--zombies`: the busiest node's raylet is stopped, so that Ray declares the node dead.
-
-    Ray starts the node's actors elsewhere while the old processes are still running. The new log
-    and services terminate their predecessors when they take over the databases, but the old shards
-    remain as zombies. In every other round the old shards are stopped too. They resume once their
-    successors are serving, and send their pending messages. Finally the raylet resumes, learns that
-    its node is dead, and is replaced.
-    """
-
-    kind = FaultKind.ZOMBIE
-    _ADDRESSES = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
-    # How long a zombie may send messages while its successor serves.
-    _ZOMBIE_MS = (500, 2_500)
-    _EXIT_S_MAX = 20.0
-
-    def describe(self) -> str:
-        return f"{self.rounds} nodes lost while their actors keep running"
-
-    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        self.counts.update(
-            zombie_shards=0, zombie_stores=0, zombies_left_by_themselves=0, nodes_lost=0
-        )
-        self._stopped: list[ProcessId] = []
-        self._replacing: Future[RayNode] | None = None
-        self._cluster = stack.enter_context(RayCluster())
-        self._starting = stack.enter_context(ThreadPoolExecutor(1))
-        # Start a node for the drivers, because Ray finds a driver's node by the machine's address.
-        self._cluster.start(ray.util.get_node_ip_address())
-        self._alive = [self._cluster.start(ip, (STORE, SHARD)) for ip in self._ADDRESSES]
-        return stack.enter_context(self._deploy(data))
-
-    def inject(self, number: int) -> None:
-        campaign = self.campaign
-        counts = self.counts
-        campaign.view.begin(number, "a node is lost, and its actors keep running")
-        node, actors = self._fullest(self._alive)
-        at_ns = time.monotonic_ns()
-        frozen = [actors[actor] for actor in actors if _is_shard(actor) and number % 2 == 0]
-        self._stopped = [node.raylet, *frozen]
-        for process in self._stopped:
-            send(process, signal.SIGSTOP)
-        faults = [
-            InjectedFault(number, FaultKind.ZOMBIE, actor, at_ns, waited=is_waited_for(actor))
-            for actor in actors
-        ]
-        campaign.record(*faults)
-        zombies = self._await_successors(actors)
-        campaign.await_recoveries(faults)
-        for process in frozen:
-            send(process, signal.SIGCONT)
-        time.sleep(self.draw.randint(*self._ZOMBIE_MS) / 1_000)
-        for actor in zombies:
-            counts["zombie_shards" if _is_shard(actor) else "zombie_stores"] += 1
-            if _is_shard(actor) and campaign.targets.has_logged(actor, actors[actor], "superseded"):
-                counts["zombies_left_by_themselves"] += 1
-        self.heal()
-        wait_for_exit(node.raylet, self._EXIT_S_MAX)
-        self._alive.remove(node)
-        self._cluster.end(node.ip)
-        counts["nodes_lost"] += 1
-        self._replacing = self._starting.submit(self._cluster.start, node.ip, (STORE, SHARD))
-        self._say_counts()
-
-    def heal(self) -> None:
-        try:
-            if self._replacing is not None:
-                self._alive.append(self._replacing.result())
-        finally:
-            self._replacing = None
-            while self._stopped:
-                send(self._stopped.pop(), signal.SIGCONT)
-
-    def verify(self) -> Iterator[str]:
-        if (zombies := self.counts["zombie_shards"]) < self.rounds:
-            yield f"only {zombies} shards kept running while a successor served"
-
-
-class Partitions(_LostNodes):
-    """`--partitions`: the node with the most shards is cut off, in one direction or both.
-
-    Each node has a network namespace. The head runs the log, services, supervisor and driver, and
-    the shards run on two other nodes. Ray does not notice a short partition, so calls hang. During
-    a long partition, Ray declares the node dead and starts its shards on the other node. When
-    packets flow again, the old shards compete with their successors.
-    """
-
-    kind = FaultKind.PARTITION
-    _HOLD_MS = (300, 1_500)
-    # How long a node that Ray has declared dead may take to exit once it is reachable again.
-    _EXIT_S_MAX = 10.0
-    # The namespaces of the nodes.
-    _HEAD = 0
-    _OTHERS = (1, 2)
-
-    def describe(self) -> str:
-        return f"{self.rounds} partitions: {', '.join(Drop)}, short and long"
-
-    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
-        self.counts.update(cuts=0, nodes_given_up=0, zombie_shards=0)
-        name = f"rtx{os.getpid() % 10_000}"
-        self._network = stack.enter_context(Network(name, 1 + len(self._OTHERS)))
-        self._cluster = stack.enter_context(RayCluster())
-        for index in (self._HEAD, *self._OTHERS):
-            self._start(index)
-        return stack.enter_context(self._deploy(data, self._network.command(self._HEAD)))
-
-    def inject(self, number: int) -> None:
-        drop = list(Drop)[number % len(Drop)]
-        is_long = number % 2 == 0
-        self.campaign.view.begin(number, f"packets dropped: {drop}")
-        indexes = {self._network.ip(index): index for index in self._OTHERS}
-        node, shards = self._fullest([self._cluster.nodes[ip] for ip in indexes])
-        self._network.drop(indexes[node.ip], drop)
-        at_ns = time.monotonic_ns()
-        faults = [InjectedFault(number, FaultKind.PARTITION, actor, at_ns) for actor in shards]
-        self.campaign.record(*faults)
-        self.counts["cuts"] += 1
-        if is_long:
-            self.counts["zombie_shards"] += len(self._await_successors(shards))
-        time.sleep(self.draw.randint(*self._HOLD_MS) / 1_000)
-        self.heal()
-        for fault in faults:
-            # The recovery time counts from here, because the shard was unreachable until now.
-            fault.at_ns = time.monotonic_ns()
-        self.campaign.await_recoveries(faults)
-        if is_long and wait_for_exit(node.raylet, self._EXIT_S_MAX):
-            self.counts["nodes_given_up"] += 1
-            self._cluster.end(node.ip)
-            self._start(indexes[node.ip])
-        self._say_counts()
-
-    def heal(self) -> None:
-        for index in self._OTHERS:
-            self._network.restore(index)
-
-    def verify(self) -> Iterator[str]:
-        if not self.counts["zombie_shards"] and self.rounds > 1:
-            yield "no partitioned shard kept running while a successor served"
-
-    def _start(self, index: int) -> None:
-        resource = STORE if index == self._HEAD else SHARD
-        self._cluster.start(self._network.ip(index), [resource], self._network.command(index))
-
-
-def _is_shard(actor: str) -> bool:
-    return actor.startswith("shard-")
+def _conflict(options: ChaosOptions) -> str:
+    planned = options.faults or options.disk_mb or options.rpc_percent or options.postgres
+    separate = [name for name in ("replicas", "nodes", "failovers") if getattr(options, name)]
+    if options.lag_ms and not options.failovers:
+        return "--lag-ms needs --failovers"
+    if separate and (len(separate) > 1 or options.data or planned):
+        return f"--{separate[0]} {_SEPARATE}"
+    if options.postgres and (options.data or options.disk_mb):
+        return "--postgres starts its own server: drop --data and --disk-mb"
+    return ""

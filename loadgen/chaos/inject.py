@@ -12,16 +12,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 
 from raytx.deploy.connection.attachment import Deployment
-from raytx.loadgen.chaos.fault_plan import (
-    DATABASE_KINDS,
-    LOSES_DRIVER,
-    LOSS_KINDS,
-    FaultKind,
-    PlannedFault,
-)
+from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, LOSS_KINDS, FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
-from raytx.loadgen.chaos.own_databases import OwnDatabases
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.transport import service_actor
@@ -52,9 +45,7 @@ class FaultInjector:
         losses: LostWrites | None = None,
         *,
         in_blackout: Callable[[], AbstractContextManager[None]] = nullcontext,
-        databases: OwnDatabases | None = None,
     ) -> None:
-        self._databases = databases
         self._targets = targets
         self._load = load
         self._losses = losses
@@ -70,10 +61,6 @@ class FaultInjector:
         if step.kind in LOSES_DRIVER:
             self._lose_driver(step)
             self._load.start()
-        elif step.kind in DATABASE_KINDS:
-            assert self._databases is not None
-            self._databases.inject(step.kind, step.actors[0], step.hold_ms)
-            self._record(step, step.actors[0])
         elif step.kind in LOSS_KINDS:
             self._lose_writes(step)
         else:

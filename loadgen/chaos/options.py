@@ -3,11 +3,11 @@
 import shlex
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 from typer import Option
 
-from raytx.loadgen.workloads.apps import DATABASES, MIXED, example_app
+from raytx.loadgen.workloads.apps import MIXED, example_app
 from raytx.orchestrator.definitions.settings import Transport
 
 Serializable = Annotated[
@@ -17,6 +17,8 @@ Serializable = Annotated[
 
 @dataclass(frozen=True, kw_only=True)
 class ChaosOptions:
+    command: ClassVar[str] = "raytx chaos"
+
     minutes: Annotated[
         float,
         Option(
@@ -30,8 +32,7 @@ class ChaosOptions:
         Option(
             min=3,
             max=16,
-            help="Separate run: start this many nodes on PostgreSQL, and kill one every 30 s. "
-            "With --workload databases, also kill and freeze workers.",
+            help="Separate run: start this many nodes on PostgreSQL, and kill one every 30 s.",
         ),
     ] = None
     replicas: Annotated[
@@ -41,19 +42,6 @@ class ChaosOptions:
             max=8,
             help="Separate run: start this many instances on PostgreSQL. Every 30 s, kill, freeze, "
             "cut off or redeploy the active one; each at least once.",
-        ),
-    ] = None
-    zombies: Annotated[
-        int | None,
-        Option(
-            min=1,
-            help="Separate run: lose this many cluster nodes while their actors keep running.",
-        ),
-    ] = None
-    partitions: Annotated[
-        int | None,
-        Option(
-            min=1, help="Separate run: partition nodes this many times (needs root for namespaces)."
         ),
     ] = None
     failovers: Annotated[
@@ -78,8 +66,8 @@ class ChaosOptions:
         int, Option(help="Seed of the fault plan, the orders and simulated failures.")
     ] = 1
     workload: Annotated[
-        Literal["retail", "append", "mixed", "databases"],
-        Option(help="The shop's orders, list appends, both as flows, or appends in two databases."),
+        Literal["retail", "append", "mixed"],
+        Option(help="The shop's orders, list appends, or both as flows."),
     ] = "retail"
     serializable: Serializable = False
     flow: Annotated[
@@ -110,24 +98,22 @@ class ChaosOptions:
 
     @property
     def app_path(self) -> str:
-        if (self.nodes or self.replicas) and self.workload == DATABASES:
-            return "raytx.loadgen.chaos.databases_app:app_with_workers"
         return example_app(self.workload, self.app, serializable=self.serializable, flow=self.flow)
 
     @property
     def has_flows(self) -> bool:
-        return self.flow or self.workload in (MIXED, DATABASES)
+        return self.flow or self.workload == MIXED
 
     def replay(self) -> str:
         # None marks an option that is left out: by default, one that is zero, empty or false.
-        flags = {field.name: getattr(self, field.name) or None for field in fields(ChaosOptions)}
-        is_timed = not (self.zombies or self.partitions or self.failovers)
-        flags["minutes"] = f"{self.minutes:g}" if is_timed else None
+        flags = {field.name: getattr(self, field.name) or None for field in fields(self)}
+        flags["minutes"] = None if self.failovers else f"{self.minutes:g}"
         flags["transport"] = None if self.transport is Transport.DIRECT else self.transport
         flags["workload"] = None if self.workload == "retail" else self.workload
         flags["seed"] = self.seed
         flags["data"] = None
-        words = ["raytx", "chaos"]
+        flags["as_json"] = None
+        words = self.command.split()
         for name, value in flags.items():
             if value is None:
                 continue

@@ -1,4 +1,4 @@
-"""Check stock and money, in the shop and in the banks.
+"""Check the example shop's stock and money.
 
 A SKU and an account are both a `Balance`. `Expected` derives the expected totals from the log's
 decisions alone, without any ledger or service code. `check_states` compares the services' final
@@ -29,8 +29,6 @@ from raytx.orchestrator.values.notes import without_notes
 from raytx.orchestrator.wire.records import Begun, Decision
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
-_EXAMPLE_PACKAGES: Final = ("raytx.actors.shop.", "raytx.actors.bank.")
-BANKS: Final = ("north_bank", "south_bank")
 # How each kind of transition changes a balance, per unit. `_CREDITS` lists the operations that
 # credit a balance at commit.
 _HOLD = Balance(on_hand=0, held=1, sold=0, returned=0, received=0)
@@ -47,11 +45,11 @@ _CREDITS: Final = {
 
 
 def example_services(app: App) -> list[str]:
-    """Return the services of the example shop or banks. Any app may use the same names."""
+    """Return the services of the example shop. Any app may use the same names."""
     return [
         name
         for name, service in app.by_service.items()
-        if any(base.__module__.startswith(_EXAMPLE_PACKAGES) for base in type(service).__mro__)
+        if any(base.__module__.startswith("raytx.actors.shop.") for base in type(service).__mro__)
     ]
 
 
@@ -96,21 +94,12 @@ class _Book(NamedTuple):
     read: Callable[[Any], Balance]
     # The service's own names for the fields of `Totals`.
     totals: tuple[str, str, str]
-    # The invariant that a missing balance breaks.
-    missing: Invariant = Invariant.CONSERVED
-
-
-def _bank_balance(account: Mapping[str, Any]) -> Balance:
-    names = ("balance", "held", "sent", "received", "opened")
-    return Balance._make(account[f"{name}_minor"] for name in names)
 
 
 _BOOKS: Final = {
     "inventory": _Book("sku", Balance._make, ("units sold", "units returned", "units received")),
     "payment": _Book("account", Balance.of_payment, ("captured", "refunded", "deposited")),
-} | dict.fromkeys(
-    BANKS, _Book("account", _bank_balance, ("sent", "received", "opened"), Invariant.KEPT)
-)
+}
 
 # A service, a SKU or account, a field of `Totals`, and the units that a commit adds to it.
 _Moves = Iterator[tuple[str, str, str, int]]
@@ -163,42 +152,11 @@ class _Return(_Order):
     total: ClassVar[str] = "returned"
 
 
-class _OpenAccounts(msgspec.Struct):
-    north: list[_Deposit] = []
-    south: list[_Deposit] = []
-
-    def moves(self) -> _Moves:
-        for bank, deposits in zip(BANKS, (self.north, self.south), strict=True):
-            for deposit in deposits:
-                yield bank, deposit.account, "received", deposit.amount_minor
-
-
-class _Transfer(msgspec.Struct):
-    banks: ClassVar[tuple[str, ...]] = BANKS
-    payer: str
-    payee: str
-    amount_minor: int
-
-    def moves(self) -> _Moves:
-        payers_bank, payees_bank = self.banks
-        yield payers_bank, self.payer, "sold", self.amount_minor
-        yield payees_bank, self.payee, "returned", self.amount_minor
-
-
-class _TransferBack(_Transfer):
-    banks: ClassVar[tuple[str, ...]] = BANKS[::-1]
-
-
-_Input = _OpenBooks | _Order | _OpenAccounts | _Transfer
+_Input = _OpenBooks | _Order
 _SHOP_FLOWS: Final[Mapping[str, type[_Input]]] = {
     OPEN_BOOKS: _OpenBooks,
     PLACE_ORDER: _Order,
     RETURN_ITEMS: _Return,
-}
-_BANK_FLOWS: Final[Mapping[str, type[_Input]]] = {
-    "open_accounts": _OpenAccounts,
-    "transfer": _Transfer,
-    "transfer_back": _TransferBack,
 }
 
 
@@ -215,19 +173,14 @@ class Bought(msgspec.Struct, gc=False):
 class Expected:
     """The balances and orders that follow from the committed transactions.
 
-    `services` tells whether the app is the shop or the banks. Nothing is expected of any other app,
-    because its flows may have the same names but mean something else. `amounts` keeps the logged
-    amount for each key in `asked`.
+    `services` tells whether the app is the shop. Nothing is expected of any other app, because its
+    flows may have the same names but mean something else. `amounts` keeps the logged amount for
+    each key in `asked`.
     """
 
     def __init__(self, services: Iterable[str], asked: Container[str]) -> None:
-        names = set(services)
-        self.is_bank = names >= set(BANKS)
-        self.is_shop = names >= SERVICES and not self.is_bank
-        if self.is_bank:
-            self._flows = _BANK_FLOWS
-        else:
-            self._flows = _SHOP_FLOWS if self.is_shop else {}
+        self.is_shop = set(services) >= SERVICES
+        self._flows = _SHOP_FLOWS if self.is_shop else {}
         self._asked = asked
         self._returns: list[_Return] = []
         # Both mappings are keyed by service, then by SKU or account.
@@ -244,7 +197,7 @@ class Expected:
             # A key that was cancelled before its submit arrived has no flow.
             self.unknown_flows |= {begun.saga} - {""}
             return
-        if begun.key in self._asked and isinstance(data, _Order | _Transfer):
+        if begun.key in self._asked and isinstance(data, _Order):
             self.amounts[begun.key] = data.amount_minor
         if decision is not Decision.COMMIT:
             return
@@ -309,15 +262,7 @@ def check_states(
 ) -> None:
     """Compare the services' final states with `expected`. Call `expected.close` first."""
     states = _StateCheck(expected, report)
-    if expected.is_bank:
-        money = sum(states.check(bank, ledgers[bank].state()) for bank in BANKS)
-        if not any(expected.open_balances.values()):
-            opened = sum(
-                totals.received for bank in BANKS for totals in expected.totals[bank].values()
-            )
-            report.equal(Invariant.CONSERVED, "all accounts", "money of both banks", money, opened)
-        report.counts["accounts"] = states.kinds["account"]
-    elif not expected.is_shop:
+    if not expected.is_shop:
         report.left_out.append("stock and money: the app is not the shop")
     elif expected.unknown_flows:
         names = ", ".join(sorted(expected.unknown_flows))
@@ -381,7 +326,7 @@ class _StateCheck:
             totals = self._expected.totals[service]
             for name in totals.keys() - balances - self._expected.open_balances[service]:
                 text = f"{service} does not know it, but committed transactions have changed it"
-                self._report.add(book.missing, f"{service} {name}", text)
+                self._report.add(Invariant.CONSERVED, f"{service} {name}", text)
         return on_hand
 
     def _balance(self, service: str, name: str, record: Any) -> int:

@@ -1,1 +1,1 @@
-"""The orders, transfers and other inputs that the load generator submits."""
+"""The orders and other inputs that the load generator submits."""

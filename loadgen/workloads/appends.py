@@ -36,11 +36,3 @@ class Appends(Source):
     def keys_in_use(self, number: int) -> list[tuple[Side, str]]:
         first = number // TRANSACTIONS_PER_KEY
         return [key_at(index, f"{self.run}-") for index in range(first, first + KEYS)]
-
-
-class SqlAppends(Appends):
-    """Flows on more lists, because a row serves one flow at a time and even a read locks it."""
-
-    def work(self, number: int) -> Work:
-        data = make_transaction(number, prefix=f"{self.run}-", seed=self._seed, keys=4 * KEYS)
-        return Work(number, FLOW, f"{self.run}-append-{number}", data)

@@ -4,16 +4,9 @@ from typing import Final
 
 from raytx.orchestrator.errors import invalid_input
 
-BANK = "bank"
 APPEND = "append"
 MIXED = "mixed"
-DATABASES = "databases"
 SHOP_APP: Final = "raytx.actors.shop:app"
-_APPS: Final = {
-    BANK: "raytx.actors.bank:app",
-    APPEND: "raytx.checkers.list_append:app",
-    DATABASES: "raytx.loadgen.chaos.databases_app:app",
-}
 
 
 def example_app(
@@ -27,7 +20,7 @@ def example_app(
     option = "--flow" if flow else ""
     if serializable:
         option = "--serializable"
-    if option and (workload in (BANK, DATABASES) or ":" in workload):
+    if option and ":" in workload:
         message = f"{option} applies to the shop and append workloads, not to {workload}: drop it"
         raise invalid_input(message)
     # Every app for the `append` workload includes the flow, so --flow only selects which
@@ -37,8 +30,8 @@ def example_app(
         raise invalid_input(message)
     if chosen:
         return chosen
-    if workload in _APPS:
-        return _APPS[workload]
+    if workload == APPEND:
+        return "raytx.checkers.list_append:app"
     if workload == MIXED or flow:
         module = "raytx.loadgen.chaos.mixed_app" if workload == MIXED else "raytx.actors.shop.flow"
         return f"{module}:{'serializable_app' if serializable else 'app'}"

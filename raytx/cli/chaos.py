@@ -1,6 +1,7 @@
 """`raytx chaos`."""
 
 from dataclasses import dataclass
+from typing import Any
 
 import typer
 from rich.console import Console
@@ -28,8 +29,12 @@ class ChaosCommand(ChaosOptions):
             parse_lines(self.lines)
             # Ray takes a second to import, so import it only here to keep --help fast.
             from raytx.loadgen.chaos.campaign import run_campaign  # noqa: PLC0415
-            from raytx.loadgen.chaos.faults import choose_fault  # noqa: PLC0415
 
-            report = run_campaign(choose_fault(self), Console(emoji=False, stderr=True))
+            report = run_campaign(self.choose(), Console(emoji=False, stderr=True))
         show(report, as_json=self.as_json)
         raise typer.Exit(0 if report.ok else 1)
+
+    def choose(self) -> Any:
+        from raytx.loadgen.chaos.faults import choose_fault  # noqa: PLC0415 - as above
+
+        return choose_fault(self)

@@ -72,8 +72,7 @@ class LoadCommand:
 
     context: typer.Context
     workload: Annotated[
-        str,
-        Option(metavar="NAME", help="retail, uniform, hot, bank, append, or your own MODULE:FLOW."),
+        str, Option(metavar="NAME", help="retail, uniform, hot, append, or your own MODULE:FLOW.")
     ] = "retail"
     serializable: Serializable = False
     flow: Annotated[bool, Option("--flow", help="Run the orders as a Flow instead of a Saga.")] = (

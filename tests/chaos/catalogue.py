@@ -1,7 +1,7 @@
 """Check that every row of the failure catalogue has occurred, and show where.
 
     pytest tests --marks marks.jsonl
-    raytx chaos --zombies 2 --json > zombies.json
+    python -m tests.chaos.modes --zombies 2 --json > zombies.json
     python tests/chaos/catalogue.py --marks marks.jsonl --chaos zombies.json
         [--seeds 1500] [--pairs 20] [--workers 1]
 

@@ -192,7 +192,6 @@ LAYERS = (
     "actors.models",
     "actors.accounting",
     "actors.shop",
-    "actors.bank",
     "actors",
     "admin",
     "web_safety",

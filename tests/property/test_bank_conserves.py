@@ -3,9 +3,9 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raytx.actors.bank.accounts import Accounts
 from raytx.actors.service import Refused
 from raytx.testing.benches import ServiceBench
+from two_banks.accounts import Accounts
 
 accounts = st.sampled_from(["ada", "bob", "eve"])
 moves = st.fixed_dictionaries({"account": accounts, "amount_minor": st.integers(1, 8)})

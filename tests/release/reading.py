@@ -14,6 +14,8 @@ from typer.testing import CliRunner
 from polling import until
 from raytx.cli.main import cli
 from release.folders import FOLDERS
+import sys
+import two_banks
 
 DIRECTORIES = {
     "shop_finished": 1,
@@ -158,6 +160,8 @@ def folder(name: str) -> Path:
 
 def unpack(name: str, to: Path) -> Path:
     """A stored data directory as its deployment left it; returns its path."""
+    # That sample's app has left the package, so supply it under the name that the data has.
+    sys.modules["actors.bank"] = two_banks
     with tarfile.open(folder(name) / f"{name}.tar.xz") as packed:
         packed.extraction_filter = getattr(
             tarfile, "data_filter", None

@@ -12,7 +12,7 @@ import pytest
 
 from polling import WAIT_S
 from raytx import Client, DefiniteError, Operator, connect
-from raytx.actors.bank import sample_transfer
+from two_banks import sample_transfer
 from raytx.actors.shop.examples import sample_order, sample_return
 from raytx.orchestrator.storage.engines import place_at
 from release.postgres_dumps import DUMPS, restore

@@ -1,4 +1,4 @@
-"""The bank, uniform, hot and custom workloads, and each process's share of them."""
+"""The uniform, hot and custom workloads, and each process's share of them."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from raytx.actors.bank import app as bank
 from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
 from raytx.loadgen.load_plan import LoadPlan, app_for, prepare
 from raytx.loadgen.workloads.custom_flow import NEXT_SAMPLE, AppOpeningFeed, Samples, take_samples
 from raytx.loadgen.workloads.retail import SKUS, LineRange, OrderProfile, make_baskets
-from raytx.loadgen.workloads.transfers import DISTINCT, Transfers
-from raytx.loadgen.workloads.workload import Answer, SeedDataFeed
+from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError
+from two_banks import app as bank
 from unit.actors.shop.shop_in_process import Shop
 
 SHOP = "raytx.actors.shop:app"
@@ -33,51 +32,8 @@ def works(source, number):
     return [feed.take() for _ in range(number)]
 
 
-def money(source):
-    opened = Counter()
-    feed = source.opening()
-    assert isinstance(feed, SeedDataFeed)
-    while (work := feed.take()) is not None:
-        bank.flow_named(work.flow).validate_input(work.input)
-        for name, lines in work.input.items():
-            for line in lines:
-                opened[name, line["account"]] += line["amount_minor"]
-    return opened
-
-
-@pytest.mark.parametrize("orders", [1, 7, 500, 20_001, 45_000])
-def test_transfers_are_valid_have_unique_keys_and_are_funded_in_any_commit_order(orders):
-    source = Transfers(orders=orders, run="run", seed=1)
-    opened = money(source)
-    spent = Counter()
-    keys = set()
-    for number in range(orders):
-        work = source.work(number)
-        keys.add(work.key)
-        spent["north" if work.flow == "transfer" else "south", work.input["payer"]] += work.input[
-            "amount_minor"
-        ]
-    assert len(keys) == orders
-    assert all(opened[account] >= amount for account, amount in spent.items())
-    bank.flow_named(work.flow).validate_input(work.input)
-    assert source.contents(orders) == {"amount_minor": spent.total()}
-    assert source.work(3) == source.work(3)
-    assert {work.flow for work in works(source, min(orders, 4))} <= source.orders_are
-
-
-def test_a_stock_share_funds_the_accounts_with_that_fraction_of_their_payments():
-    whole, half = (
-        Transfers(orders=1_000, run="run", seed=1, share=share) for share in (None, Decimal("0.5"))
-    )
-    assert money(half).total() == pytest.approx(money(whole).total() / 2, rel=0.01)
-    # An even count ensures that a repeated sample keeps its direction.
-    assert DISTINCT % 2 == 0
-
-
 def test_a_custom_saga_uses_its_example_after_the_apps_opening_transactions():
-    found = prepare(
-        plan(app="raytx.actors.bank:app", workload="raytx.actors.bank:transfer", orders=5)
-    ).workload
+    found = prepare(plan(app="two_banks:app", workload="two_banks:transfer", orders=5)).workload
     placed = works(found, 6)
     assert placed[5] is None
     assert [work.input["transfer_id"] for work in placed[:5]] == [f"transfer-{n}" for n in range(5)]
@@ -94,7 +50,7 @@ def test_a_custom_saga_uses_its_example_after_the_apps_opening_transactions():
     assert feed.take() is None
 
 
-@pytest.mark.parametrize("workload", ["retail", "bank"])
+@pytest.mark.parametrize("workload", ["retail", "hot"])
 def test_in_an_open_loop_the_stock_share_is_based_on_the_actual_arrivals(workload, tmp_path):
     path = tmp_path / "arrivals.csv"
     path.write_text("second,count\n" + "".join(f"{second},1\n" for second in range(100)))
@@ -123,17 +79,17 @@ def test_an_opening_that_does_not_commit_ends_the_run():
     [
         ("retail", None, SHOP),
         ("hot", None, SHOP),
-        ("bank", None, "raytx.actors.bank:app"),
-        ("bank", "x:y", "x:y"),
+        ("append", None, "raytx.checkers.list_append:app"),
+        ("append", "x:y", "x:y"),
         ("raytx.actors.shop:place_order", None, SHOP),
-        ("raytx.actors.bank:transfer_back", None, "raytx.actors.bank:app"),
+        ("two_banks:transfer_back", None, "two_banks:app"),
     ],
 )
 def test_the_workload_determines_the_default_app(workload, app, found, tmp_path):
     assert app_for(workload, tmp_path / "none", app) == found
 
 
-@pytest.mark.parametrize("workload", ["no.such:saga", "raytx.actors.bank:NORTH"])
+@pytest.mark.parametrize("workload", ["no.such:saga", "two_banks:NORTH"])
 def test_an_unknown_saga_is_refused(workload, tmp_path):
     with pytest.raises(DefiniteError, match="E_CONFIG"):
         app_for(workload, tmp_path, None)
@@ -141,8 +97,8 @@ def test_an_unknown_saga_is_refused(workload, tmp_path):
 
 def test_a_saga_without_an_example_is_refused(tmp_path, monkeypatch):
     (tmp_path / "plain_trip.py").write_text(
-        "from raytx.actors.bank import NORTH, Transfer\n"
-        "from raytx.actors.bank.accounts import Accounts\n"
+        "from two_banks import NORTH, Transfer\n"
+        "from two_banks.accounts import Accounts\n"
         "from raytx import App, Saga, Step\n"
         "trip = Saga(name='trip', input=Transfer, "
         "steps=[Step(name='withdraw', service=NORTH, request=lambda c: {},"
@@ -181,8 +137,8 @@ def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
     name = f"own_{len(examples)}"
     (tmp_path / f"{name}.py").write_text(
         "from dataclasses import replace\n"
-        "from raytx.actors.bank import NORTH, SOUTH, transfer, transfer_back\n"
-        "from raytx.actors.bank.accounts import Accounts\nfrom raytx import App\n"
+        "from two_banks import NORTH, SOUTH, transfer, transfer_back\n"
+        "from two_banks.accounts import Accounts\nfrom raytx import App\n"
         "bare = replace(transfer, name='bare', example=None)\n"
         f"app = App(services=[Accounts(NORTH), Accounts(SOUTH)], flows=[bare, {examples}])\n"
     )
@@ -216,7 +172,7 @@ def test_uniform_orders_cover_all_skus_and_hot_orders_use_a_single_sku():
     [
         ({"workload": "retial"}, "no workload 'retial'"),
         ({"workload": "hot", "trace": Path("x")}, "--trace needs the workload retail"),
-        ({"workload": "bank", "watch": True}, "--watch"),
+        ({"workload": "append", "watch": True}, "--watch"),
         ({"workload": "a:b", "stock_share": Decimal(1)}, "--stock-share"),
         ({"stock_share": Decimal(1), "duration_s": 1.0}, "--orders too"),
         ({"duration_s": 0.0}, "--duration"),
@@ -275,9 +231,7 @@ def test_processes_place_different_orders_at_the_same_shop(workload, skus):
 
 
 def test_samples_are_distributed_round_robin_among_the_processes():
-    whole = plan(
-        app="raytx.actors.bank:app", workload="raytx.actors.bank:transfer", orders=4, processes=2
-    )
+    whole = plan(app="two_banks:app", workload="two_banks:transfer", orders=4, processes=2)
     ids = [
         work.input["transfer_id"]
         for index in range(2)
@@ -289,11 +243,7 @@ def test_samples_are_distributed_round_robin_among_the_processes():
 def test_processes_place_no_sample_twice_regardless_of_the_logs_contents(tmp_path):
     shop = Shop(tmp_path, bank)
     whole = plan(
-        data=tmp_path,
-        app="raytx.actors.bank:app",
-        workload="raytx.actors.bank:transfer",
-        orders=9,
-        processes=4,
+        data=tmp_path, app="two_banks:app", workload="two_banks:transfer", orders=9, processes=4
     )
     whole = replace(whole, first_sample=take_samples(tmp_path, whole.samples_max))
     ids = []

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
+from manual import ROOT
 from raytx.loadgen.clients.history import read_history
 from raytx.testing.disk.sync_shim import can_build
 
@@ -64,7 +65,9 @@ def test_a_chaos_run_injects_faults_heals_and_checks_the_deployment(tmp_path):
 
 def test_two_databases_agree_after_crashes_and_ended_connections(postgres_installed):
     options = ["--faults", "database,connections", "--concurrency", 8, "--shards", 1]
-    ended = raytx("chaos", "--workload", "databases", "--minutes", 0.2, *options, "--json")
+    options += ["--databases", "--workload", "append", "--minutes", 0.2, "--json"]
+    command = [sys.executable, "-m", "tests.chaos.modes", *map(str, options)]
+    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     told = json.loads(ended.stdout)
     assert ended.returncode == 0, told["failures"]
     assert told["counted"]["list_transactions"] > 0

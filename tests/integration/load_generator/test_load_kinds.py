@@ -24,10 +24,10 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
     saved = tmp_path / "result.json"
     page = tmp_path / "report.html"
     history = tmp_path / "history.jsonl"
-    with running(tmp_path / "data", "raytx.actors.bank:app"):
+    with running(tmp_path / "data", "raytx.actors.shop:app"):
         found = loaded(
             "--workload",
-            "bank",
+            "uniform",
             "--data",
             tmp_path / "data",
             "--processes",
@@ -48,23 +48,19 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
     assert found.model_extra == {}
     assert LoadResult.read(saved) == found
     assert page.read_text().count("<svg") >= 6
-    assert found.workload == "bank"
+    assert found.workload == "uniform"
     assert found.window_s == 2.0
     assert found.unknown == 0
     assert found.rejected == 0
     told = read_history([history, *(tmp_path / f"history.jsonl.{index}" for index in range(2))])
     assert {operation.process for operation in told.operations} == {"load-0", "load-1"}
     assert (
-        sum(operation.saga.startswith("transfer") for operation in told.operations)
+        sum(operation.saga == "place_order" for operation in told.operations)
         == found.orders
         == found.committed
     )
-    assert (
-        found.audit["committed"]
-        < found.committed
-        == sum(found.audit["by_saga"][saga]["committed"] for saga in ("transfer", "transfer_back"))
-    )
-    assert found.audit["sent_minor"] == found.audit["received_minor"] == found.amount_minor
+    assert found.committed == found.audit["by_saga"]["place_order"]["committed"]
+    assert found.audit["captured_minor"] == found.amount_minor
     assert sum(second.committed for second in found.seconds) == found.committed
     assert found.cpu_us_per_order["client"] > 0
 
@@ -89,13 +85,7 @@ def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples
 
 @pytest.mark.slow
 def test_a_driver_process_that_fails_ends_the_run_with_its_error(tmp_path):
-    plan = LoadPlan(
-        data=tmp_path / "nobody",
-        app="raytx.actors.bank:app",
-        workload="bank",
-        orders=4,
-        processes=2,
-    )
+    plan = LoadPlan(data=tmp_path / "nobody", app="raytx.actors.shop:app", orders=4, processes=2)
     with (
         pytest.raises(RaytxError, match="driver-0"),
         driver_processes(plan, "run", [tmp_path / "a", tmp_path / "b"]),

@@ -429,7 +429,7 @@ def test_the_public_names_can_be_imported_without_psycopg():
 
 
 def test_an_app_with_database_services_can_be_imported_without_psycopg():
-    script = "import sys; sys.modules['psycopg'] = None; import raytx.loadgen.chaos.databases_app"
+    script = "import sys; sys.modules['psycopg'] = None; import chaos.modes.databases_app"
     subprocess.run([sys.executable, "-c", script], check=True)
 
 

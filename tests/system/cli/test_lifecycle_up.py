@@ -45,11 +45,11 @@ def up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
 
 def test_new_data_gets_the_projects_app_and_existing_data_keeps_its_own(up) -> None:
     up("--data old")
-    Path("pyproject.toml").write_text('[tool.raytx]\napp = "raytx.actors.bank:app"')
+    Path("pyproject.toml").write_text('[tool.raytx]\napp = "two_banks:app"')
     Path(".env").write_text("FROM_THE_FILE=1")
     results = [up(f"--json --data {data}") for data in ("old", "new")]
     apps = [json.loads(result.stdout)["app"] for result in results]
-    assert apps == [DEFAULT_APP, "raytx.actors.bank:app"]
+    assert apps == [DEFAULT_APP, "two_banks:app"]
     assert results[1].stderr == ""
     assert "FROM_THE_FILE" not in os.environ
 

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from raytx.cli import lifecycle
 from raytx.cli.main import cli
 
-APP = "raytx.actors.bank:app"
+APP = "two_banks:app"
 KEY = f'[tool.raytx]\napp = "{APP}"\nin_process = true\n'
 
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from raytx.cli import project_testing
 from raytx.cli.main import cli
 
-BANK = "raytx.actors.bank:app"
+BANK = "two_banks:app"
 
 
 @pytest.fixture

@@ -133,8 +133,10 @@ def test_a_program_that_loses_the_race_to_another_app_gets_an_error_naming_that_
 ) -> None:
     with ExitStack() as stack:
         supervisors.before = lambda: stack.callback(SmallDeployment(tmp_path).stop)
-        with pytest.raises(DefiniteError, match=f"E_CONFIG: app: .* runs '{APP}', not .*bank:app"):
-            connect(tmp_path, app="raytx.actors.bank:app")
+        with pytest.raises(
+            DefiniteError, match=f"E_CONFIG: app: .* runs '{APP}', not .*two_banks:app"
+        ):
+            connect(tmp_path, app="two_banks:app")
 
 
 @pytest.mark.parametrize("has_record", [False, True], ids=["with the lock", "with a record"])

@@ -11,15 +11,15 @@ import pytest
 from integration.user_programs import run as run_program
 from polling import WAIT_S
 from raytx import DefiniteError, connect
-from raytx.actors.bank import app as bank
+from raytx.checkers.list_append import app as lists
 from raytx.client.locate import named_app
 
 SHOP = """
 from raytx import DefiniteError
-from raytx.actors.bank import app as bank
+from raytx.checkers.list_append import app as lists
 from raytx.orchestrator.application.app import App
 from raytx.client.locate import named_app
-app = App(services=bank.services, flows=bank.flows)
+app = App(services=lists.services, flows=lists.flows)
 """
 TELL = """
 try:
@@ -75,7 +75,7 @@ def test_an_app_without_a_file_cannot_be_imported_by_other_processes(
 
 
 def test_an_imported_app_is_named_by_the_module_that_defines_it(tmp_path: Path) -> None:
-    assert named_app(bank) == ("raytx.actors.bank:app", bank)
+    assert named_app(lists) == ("raytx.checkers.list_append:app", lists)
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "driver.py").write_text(
         "from shop import DefiniteError, app, named_app\n" + TELL.format(app="app")
@@ -83,7 +83,7 @@ def test_an_imported_app_is_named_by_the_module_that_defines_it(tmp_path: Path) 
     assert told(tmp_path, "driver.py") == "shop:app True"
 
 
-@pytest.mark.parametrize("app", [7, ["shop:app"], bank.services])
+@pytest.mark.parametrize("app", [7, ["shop:app"], lists.services])
 def test_an_object_that_is_not_an_app_is_refused(app: object) -> None:
     with pytest.raises(DefiniteError, match="E_CONFIG: app: must be an App or a string"):
         connect("nowhere", app=app)  # type: ignore[arg-type]

@@ -85,7 +85,7 @@ def complete(shell: str, line: str) -> str:
         ("raytx list --s", {"--state", "--service", "--since", "--sleeping"}),
         ("raytx cancel --data orders --dr", {"--dry-run"}),
         ("raytx up --no-", {"--no-dashboard", "--no-in-process", "--no-inherit"}),
-        ("raytx chaos --zom", {"--zombies"}),
+        ("raytx chaos --failo", {"--failovers"}),
     ],
 )
 def test_shell_completion_works(shell: str, offer: str, line: str, offered: set[str]) -> None:

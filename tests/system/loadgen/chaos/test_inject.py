@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from chaos.modes.network import Drop, Network
 from child_processes import ChildProcess
 from polling import WAIT_S, until
 from raytx.loadgen.chaos.fault_plan import FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
-from raytx.loadgen.chaos.ray_cluster import Drop, Network
 from raytx.loadgen.chaos.recovery_times import await_recoveries
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.processes import identify, is_alive, wait_for_exit

@@ -123,7 +123,10 @@ def test_failures_of_chaos_runs_are_skipped_only_on_request(
     asked = ["--seeds", "0", "--marks", str(path)]
     assert command.main(asked) == 1
     assert command.main([*asked, "--short"]) == 0
-    assert "left to chaos runs: 81 (raytx chaos --zombies 2)" in capsys.readouterr().out
+    assert (
+        "left to chaos runs: 81 (python -m tests.chaos.modes --zombies 2)"
+        in capsys.readouterr().out
+    )
     for ok, lost, expected in ((True, 2, 0), (False, 2, 1), (True, 0, 1)):
         report.write_text(
             json.dumps(

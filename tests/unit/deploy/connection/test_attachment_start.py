@@ -16,5 +16,5 @@ def test_a_script_says_on_a_terminal_that_it_starts_ray(tmp_path, monkeypatch, i
     monkeypatch.setattr("sys.stderr", stderr)
     monkeypatch.setattr(attachment, "bring_up", bring_up)
     with pytest.raises(InterruptedError):
-        connect(tmp_path / "data", app="raytx.actors.bank:app", in_process=False)
+        connect(tmp_path / "data", app="two_banks:app", in_process=False)
     assert ("raytx: starting Ray" in stderr.getvalue()) is is_terminal

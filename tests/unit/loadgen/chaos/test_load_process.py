@@ -9,6 +9,8 @@ import pytest
 from msgspec.structs import replace
 from typer.testing import CliRunner
 
+from chaos.modes.command import ModeOptions
+from chaos.modes.lost_nodes import Partitions, Zombies
 from raytx.cli.main import cli
 from raytx.client.handle import Outcome, OutcomeKind
 from raytx.loadgen.chaos.chaos_workload import (
@@ -24,14 +26,7 @@ from raytx.loadgen.chaos.chaos_workload import (
 )
 from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, FaultKind
-from raytx.loadgen.chaos.faults import (
-    Failovers,
-    KilledNodes,
-    Partitions,
-    PlannedFaults,
-    Zombies,
-    choose_fault,
-)
+from raytx.loadgen.chaos.faults import Failovers, KilledNodes, PlannedFaults
 from raytx.loadgen.chaos.load_process import OutcomeCounts
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import RecoveryTimer
@@ -259,10 +254,10 @@ ASKED = {
     ],
 )
 def test_a_run_prints_the_command_to_reproduce_it(more, kind):
-    chosen = choose_fault(ChaosOptions(**ASKED | more))
+    chosen = ModeOptions(**ASKED | more).choose()
     assert isinstance(chosen, kind)
     words = chosen.options.replay().split()
-    options = dict(zip(words[2::2], words[3::2], strict=True))
+    options = dict(zip(words[3::2], words[4::2], strict=True))
     assert options["--app"] == SHOP
     assert options["--seed"] == "9"
     assert options["--shards"] == "3"
@@ -284,7 +279,7 @@ def test_a_run_prints_the_command_to_reproduce_it(more, kind):
 )
 def test_incompatible_options_are_refused(more):
     with pytest.raises(DefiniteError, match=r"cannot be combined|separate runs"):
-        choose_fault(ChaosOptions(**ASKED | more))
+        ModeOptions(**ASKED | more).choose()
 
 
 def test_the_command_to_reproduce_a_run_includes_the_workload():

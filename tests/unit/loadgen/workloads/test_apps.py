@@ -23,7 +23,7 @@ def test_the_options_choose_the_kind_of_shop(workload, serializable, flow):
 @pytest.mark.parametrize(
     ("workload", "chosen", "option", "text"),
     [
-        ("bank", None, "flow", "--flow applies to the shop"),
+        ("a:b", None, "flow", "--flow applies to the shop"),
         ("mine:saga", None, "serializable", "--serializable applies to the shop"),
         ("retail", "mine:app", "flow", "drop --app"),
         ("append", "mine:app", "serializable", "drop --app"),

@@ -57,7 +57,7 @@ def test_a_public_class_is_found_under_its_stored_name(stored: str) -> None:
     ("stored", "current"),
     [
         ("actors.orders", "raytx.actors.shop"),
-        ("actors.bank", "raytx.actors.bank"),
+        ("actors.shop", "raytx.actors.shop"),
         ("raytx.orchestrator.checkers.list_append", "raytx.checkers.list_append"),
     ],
 )

@@ -6,13 +6,13 @@ from functools import partial
 
 import pytest
 
-from raytx.actors.bank import app
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
 from raytx.testing.simulation.world import ViolationError
+from two_banks import app
 
 LIMIT = 1_000
 

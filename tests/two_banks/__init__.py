@@ -1,17 +1,17 @@
-"""The bank app, `raytx.actors.bank:app`: transfers between the accounts of two banks.
+"""Transfers between the accounts of two banks, which share one service class.
 
-This is the smaller of the example apps. It has one service class, deployed as two banks.
+Earlier releases had this app as `actors.bank:app`, so a sample of their data needs it too.
 """
 
 from typing import Any, Self
 
 from pydantic import Field, model_validator
 
-from raytx.actors.bank.accounts import Accounts, OpeningLine, TransferAmount
 from raytx.actors.models import LINES_MAX, Identifier, Message
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.definition import Context, Step
 from raytx.orchestrator.definitions.saga import Saga
+from two_banks.accounts import Accounts, OpeningLine, TransferAmount
 
 NORTH = "north_bank"
 SOUTH = "south_bank"
@@ -66,12 +66,12 @@ def sample_transfer(number: int) -> dict[str, Any]:
     payer = f"account-{number % ACCOUNTS}"
     payee = f"account-{number // ACCOUNTS % ACCOUNTS}"
     amount_minor = 100 + number % 900
-    if number % 16 == 3:  # noqa: PLR2004 - which of sixteen
+    if number % 16 == 3:
         payer = POOR
         amount_minor = POOR_MINOR * 2 // 3
-    if number % 16 == 7:  # noqa: PLR2004
+    if number % 16 == 7:
         payee = BLOCKED
-    if number % 16 == 11:  # noqa: PLR2004
+    if number % 16 == 11:
         payee = "account-of-nobody"
     return {
         "transfer_id": f"transfer-{number}",

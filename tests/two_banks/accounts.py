@@ -94,10 +94,10 @@ class Accounts(Service):
         refusal = _ACCOUNTS.hold(state, request.account, request.amount_minor)
         return refusal or Promised(amount_minor=request.amount_minor)
 
-    def commit_withdraw(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
+    def commit_withdraw(self, state: State, request: MoveRequest, result: Promised) -> None:
         _ACCOUNTS.capture(state, request.account, request.amount_minor)
 
-    def rollback_withdraw(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
+    def rollback_withdraw(self, state: State, request: MoveRequest, result: Promised) -> None:
         _ACCOUNTS.release(state, request.account, request.amount_minor)
 
     def prepare_deposit(self, state: State, request: MoveRequest) -> Promised | Refused:
@@ -111,7 +111,7 @@ class Accounts(Service):
         state[key] = account
         return Promised(amount_minor=request.amount_minor)
 
-    def commit_deposit(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
+    def commit_deposit(self, state: State, request: MoveRequest, result: Promised) -> None:
         key = f"account/{request.account}"
         account = state[key]
         account["announced_minor"] -= request.amount_minor
@@ -119,7 +119,7 @@ class Accounts(Service):
         account["received_minor"] += request.amount_minor
         state[key] = account
 
-    def rollback_deposit(self, state: State, request: MoveRequest, result: Promised) -> None:  # noqa: ARG002 - the amount is in the request
+    def rollback_deposit(self, state: State, request: MoveRequest, result: Promised) -> None:
         key = f"account/{request.account}"
         account = state[key]
         account["announced_minor"] -= request.amount_minor
@@ -134,10 +134,10 @@ class Accounts(Service):
             amount_minor=sum(line.amount_minor for line in request.lines), accounts=len(accounts)
         )
 
-    def commit_open(self, state: State, request: OpenRequest, result: Opened) -> None:  # noqa: ARG002 - the lines are in the request
+    def commit_open(self, state: State, request: OpenRequest, result: Opened) -> None:
         _ACCOUNTS.commit_deposit(state, request.lines)
 
-    def rollback_open(self, state: State, request: OpenRequest, result: Opened) -> None:  # noqa: ARG002 - the lines are in the request
+    def rollback_open(self, state: State, request: OpenRequest, result: Opened) -> None:
         _ACCOUNTS.rollback_deposit(state, request.lines)
 
     def audit(

@@ -1,7 +1,7 @@
 import pytest
 
+from chaos.modes.own_databases import compare_appends
 from raytx.checkers.list_append import FLOW, app
-from raytx.loadgen.chaos.own_databases import compare_appends
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 
 

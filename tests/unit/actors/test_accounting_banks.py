@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
-from raytx.actors.bank import NORTH, SOUTH, app, sample_transfer, transfer
-from raytx.actors.bank.accounts import Accounts, Promised
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused
-from raytx.loadgen.checker.balances import Expected, check_states
-from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.wire.records import Begun, Decision
 from raytx.testing.benches import ServiceBench
-from unit.loadgen.checker.stores_in_memory import MemoryLedger
+from two_banks import app, sample_transfer, transfer
+from two_banks.accounts import Accounts, Promised
 
 
 def opening(*lines, **extra):
@@ -141,130 +136,3 @@ def test_the_sample_transfers_cover_every_refusal_and_the_rest_commit():
     ]
     assert odd == [3, 7, 11]
     assert [saga.name for saga, _ in app.opening_inputs()] == ["open_accounts"]
-
-
-def begun(key, saga, data):
-    return Begun(
-        key,
-        key,
-        fingerprint=b"",
-        saga=saga,
-        version=1,
-        input=msgspec.msgpack.encode(data),
-        began_ms=0,
-        deadline_ms=0,
-        duration_ms=0,
-    )
-
-
-def account(opened, sent=0, received=0, held=0, announced=0):
-    return {
-        "balance_minor": opened + received - sent,
-        "held_minor": held,
-        "announced_minor": announced,
-        "opened_minor": opened,
-        "sent_minor": sent,
-        "received_minor": received,
-    }
-
-
-@pytest.fixture
-def books():
-    books = Expected([NORTH, SOUTH], {"t", "u", "v"})
-    books.decided(
-        begun("b", "open_accounts", {"north": [move(100, "n")], "south": [move(50, "s")]}),
-        Decision.COMMIT,
-    )
-    books.decided(
-        begun("t", "transfer", {"payer": "n", "payee": "s", "amount_minor": 30}), Decision.COMMIT
-    )
-    books.decided(
-        begun("u", "transfer_back", {"payer": "s", "payee": "n", "amount_minor": 7}),
-        Decision.COMMIT,
-    )
-    books.decided(
-        begun("v", "transfer", {"payer": "n", "payee": "s", "amount_minor": 9}), Decision.ABORT
-    )
-    # This transaction belongs to another run.
-    books.decided(
-        begun("w", "transfer", {"payer": "n", "payee": "s", "amount_minor": 9}), Decision.ABORT
-    )
-    return books
-
-
-def states():
-    return {
-        NORTH: {"account/n": account(100, sent=30, received=7)},
-        SOUTH: {"account/s": account(50, sent=7, received=30)},
-    }
-
-
-def judge(books, values, open_ones=()):
-    books.close(open_ones)
-    report = CheckReport()
-    check_states(
-        books, {name: MemoryLedger([], value, {}) for name, value in values.items()}, report
-    )
-    return report
-
-
-def test_the_checker_accepts_balances_that_match_the_decisions(books):
-    assert books.amounts == {"t": 30, "u": 7, "v": 9}
-    assert judge(books, states()).findings == {}
-
-
-@pytest.mark.parametrize(
-    ("spoil", "invariant", "told"),
-    [
-        (
-            lambda found: found[SOUTH].update({"account/s": account(50, sent=7)}),
-            Invariant.CONSERVED,
-            "received is 0, but must be 30",
-        ),
-        (
-            lambda found: found[NORTH].update({"account/n": account(100, sent=39, received=7)}),
-            Invariant.CONSERVED,
-            "sent is 39, but must be 30",
-        ),
-        (
-            lambda found: found[NORTH]["account/n"].update(balance_minor=78),
-            Invariant.CONSERVED,
-            "balance",
-        ),
-        (
-            lambda found: found[NORTH]["account/n"].update(held_minor=78),
-            Invariant.NOT_OVERSOLD,
-            "77 on hand, 78 held",
-        ),
-        (
-            lambda found: found[NORTH]["account/n"].update(held_minor=5),
-            Invariant.NO_ORPHAN,
-            "5 held",
-        ),
-        (
-            lambda found: found[SOUTH]["account/s"].update(announced_minor=5),
-            Invariant.NO_ORPHAN,
-            "5 announced",
-        ),
-        (lambda found: found[SOUTH].clear(), Invariant.KEPT, "south_bank does not know it"),
-        (
-            lambda found: found[SOUTH].update({"account/x": account(1)}),
-            Invariant.CONSERVED,
-            "opened",
-        ),
-    ],
-)
-def test_the_checker_finds_money_that_is_lost_created_or_still_held(books, spoil, invariant, told):
-    values = states()
-    spoil(values)
-    report = judge(books, values)
-    assert told in report.findings[invariant].first.text + report.findings[invariant].worst.text
-
-
-def test_an_open_transfer_may_or_may_not_be_applied(books):
-    values = states()
-    values[NORTH]["account/n"]["held_minor"] = 5
-    report = judge(
-        books, values, [begun("w", "transfer", {"payer": "n", "payee": "s", "amount_minor": 5})]
-    )
-    assert report.findings == {}

@@ -1,4 +1,4 @@
-"""The app of `raytx chaos --workload databases`: list appends in two PostgreSQL databases."""
+"""The app of `--databases`: list appends in two PostgreSQL databases."""
 
 from dataclasses import replace
 from typing import Any, Final

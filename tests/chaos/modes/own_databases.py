@@ -1,4 +1,4 @@
-"""The servers of `raytx chaos --workload databases`: their faults, and a check of their tables."""
+"""The servers of `--databases`: their faults, and a check of their tables."""
 
 import os
 import time
@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from unittest.mock import patch
 
+from chaos.modes.databases_app import SCHEMA
 from raytx.checkers.list_append import SIDES, Operations
-from raytx.loadgen.chaos.databases_app import SCHEMA
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.evidence import Evidence
 from raytx.orchestrator.values.codec import codec_of
