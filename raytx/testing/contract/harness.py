@@ -11,6 +11,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.databases.adapters.dropped_writes import dropped_writes
+from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.under_test.local import LocalService
@@ -184,7 +185,7 @@ class ContractHarness:
         self.lost_changes = self._checks.lost_changes
         self.journal = Journal(service.name, entries)
         self.sent: list[str] = []
-        # Handler calls that did not raise.
+        # Handler calls that did not raise, except performs that did nothing.
         self.calls: list[HandlerCall] = []
         self._attempts = 0
         # Give each fork its own provider books, because forks reuse the same idempotency keys.
@@ -360,7 +361,9 @@ class ContractHarness:
             self._is_stale = True
         with blocked_in_thread():
             returned = self._checks.watch(call, run, self.sent)
-        self.calls.append(call)
+        # A service stores no refusal of a perform, so a repeated message runs the handler again.
+        if call.part != "perform" or not isinstance(returned, Refused | NotYet):
+            self.calls.append(call)
         return returned
 
     def _command(self, message: StepMessage) -> Command:

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from pydantic import SecretStr
 
+from raytx import Call, NotYet, Refused, Service
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.steps.ledger import RowState
 from raytx.actors.runtime.stored_state.store import Store, row_of
@@ -82,6 +83,19 @@ def test_a_correct_service_has_no_finding():
     report = check(wrong.Courier(), requests={**SAMPLES, "tell": [{"quantity": 1}]})
     assert report.findings == ()
     assert all(report.checks.get(rule) for rule in SERVICE_RULES - {Rule.COMMUTES})
+
+
+@pytest.mark.parametrize("answer", [Refused("UNREACHABLE"), NotYet("the line is busy")])
+def test_a_perform_that_did_nothing_may_run_again(answer):
+    class Notices(Service):
+        name = "notices"
+
+        async def perform_tell(self, call: Call, request: wrong.Take) -> Refused | NotYet | None:
+            return answer if request.quantity > 1 else None
+
+    report = check(Notices(), requests={"tell": [{"quantity": 1}, {"quantity": 2}]})
+    assert report.findings == ()
+    assert report.checks[Rule.RETRIES]
 
 
 @pytest.mark.parametrize(
@@ -428,3 +442,8 @@ def test_a_participant_whose_ledger_is_broken_is_found(store, make_participant, 
         over(store, make_participant), requests={**SAMPLES, "tell": [{"quantity": 1}]}, cases=30
     )
     assert rules <= broken(report)
+
+
+def test_a_perform_that_succeeds_twice_is_found():
+    report = check(over(Forgetful), requests={"tell": [{"quantity": 1}]})
+    assert "handlers ran twice for one transaction: [('perform'" in str(report)
