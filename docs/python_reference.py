@@ -112,12 +112,12 @@ LISTED_IN_FULL: Final = {"Handle", "OutcomeKind", "RollbackOrder", "State"}
 INHERITED: Final = ("done", "add_done_callback")
 # Members that only raytx itself calls.
 INTERNAL: Final = re.compile(
-    r"""_.*|(bound|local)(_.*)?|act|abandon|cancel_handle|leave_to_parent|number|encoded|of|build
+    r"""(raytx)?_.*|(bound|local)(_.*)?|act|abandon|cancel_handle|leave_to_parent|number|encoded
     |pack|flow_control|service_limits|validate_input|encode_input|decode_input|business_key_of
     |opening_inputs|delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader
     |encode|read|event_named|encode_value|read_value|encode_again|sample|flow_named|serializable
     |connection_options|check_database|databases|web_services|external_operations|payload|draw
-    |draw_flow|add|adapt_input|migrated|wrong_errors|count|endpoint|renamed""",
+    |draw_flow|add|adapt_input|migrated|wrong_errors|count|endpoint|renamed|of|build""",
     re.VERBOSE,
 )
 # Members that the page describes for a similar class.
