@@ -737,13 +737,6 @@ def _main(
         reporter.error(error)
 
 
-if __name__ == "__main__":
-    # This short process would spend much of its time looking for cycles in syntax trees.
-    gc.disable()
-    gc.freeze()
-    _main(Reporter(int(sys.argv[-1])), *sys.argv[1:-1])
-
-
 @contextmanager
 def workshop_for(folder: Path) -> Iterator[Path]:
     """Yield a private temporary folder from which entries can be renamed into `folder`.
@@ -826,3 +819,10 @@ def _is_own(path: Path, place: Path, sha256_by_place: Mapping[str, str]) -> bool
         return False
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest() == sha256_by_place[str(place)]
+
+
+if __name__ == "__main__":
+    # This short process would spend much of its time looking for cycles in syntax trees.
+    gc.disable()
+    gc.freeze()
+    _main(Reporter(int(sys.argv[-1])), *sys.argv[1:-1])
