@@ -38,9 +38,8 @@ from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
-from raytx.orchestrator.values.lost_fields import lost_fields
 from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
-from raytx.orchestrator.values.readers import describe, input_reader, misfit
+from raytx.orchestrator.values.readers import describe, input_reader, lost_fields, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 

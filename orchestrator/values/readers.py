@@ -1,7 +1,7 @@
 """Validates plain data as a model, with any aliases or strict mode, and describes the errors."""
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import islice
 from typing import Any, cast
@@ -232,3 +232,20 @@ def _is_special(model: type[BaseModel]) -> bool:
         or (node.get("strict") and node.get("type") not in _STRICT_IN_PLAIN_DATA)
         for node in nodes(schema_of(model))
     )
+
+
+def lost_fields(given: Any, read: Any, path: str = "") -> Iterator[str]:
+    """Yield the path of each field that was set in `given`, at any depth, but is not in `read`."""
+    if isinstance(given, BaseModel) and isinstance(read, BaseModel):
+        kept = dict(BaseModel.__iter__(read))
+        for name, value in BaseModel.__iter__(given):
+            if name in kept:
+                yield from lost_fields(value, kept[name], f"{path}{name}.")
+            elif name in given.model_fields_set:
+                yield f"{path}{name}"
+    elif isinstance(given, Mapping) and isinstance(read, Mapping):
+        for value, other in zip(given.values(), read.values(), strict=False):
+            yield from lost_fields(value, other, path)
+    elif isinstance(given, list | tuple) and isinstance(read, list | tuple):
+        for value, other in zip(given, read, strict=False):
+            yield from lost_fields(value, other, path)

@@ -112,7 +112,7 @@ RUNTIME_LAYERS = (
 )
 SCRATCH_LAYERS = (
     *("scratch_servers", "schema_scripts", "scratch_database", "app_database", "table_contents"),
-    *("escaped_writes", "postgres_scratch", "mysql_scratch"),
+    *("postgres_scratch", "mysql_scratch"),
 )
 CONTRACT_LAYERS = (
     *("report", "suspicions", "side_effects", "events", "harness", "rules"),
@@ -219,7 +219,7 @@ LAYERS = (
 DRIVEN_BY_HAND = {
     PurePosixPath(f"orchestrator/{name}.py")
     for name in (
-        *("definitions/tx", "definitions/asked", "definitions/attempt"),
+        *("definitions/tx", "definitions/asked"),
         *("core/flows/run", "core/flows/what_if"),
     )
 }

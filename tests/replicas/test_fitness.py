@@ -8,7 +8,7 @@ import pytest
 
 from raytx.deploy.check.app_definitions import definitions_of, stored_definitions
 from raytx.deploy.check.check_process import Release
-from raytx.deploy.replicas.fitness import Fitness
+from raytx.deploy.replicas.election import Fitness
 from system.deploy.check.hostel_releases import APP, hostel  # noqa: F401 - a fixture
 
 CHARGE = "    def prepare_charge("

@@ -26,7 +26,6 @@ from .lending.concurrency.app_tasks import lineage, plain_task, task_with_thread
 from .lending.concurrency.greenlets import is_on
 from .lending.loan import LOAN, Loan
 from .lending.orms.sqlalchemy_connection import turns_of
-from .outer_middlewares import SKIPPED
 from .outer_sessions import sessions_among, without_outer_changes
 from .participant import Emit, Participant, Server
 from .reception import Reception
@@ -37,6 +36,11 @@ _LOCK_TIMEOUT: Final = "55P03"
 _QUEUED_S_MAX: Final = 0.1
 _LIMITER: Final[ContextVar[Any]] = ContextVar("raytx_limiter", default=None)
 _SPARE: Final[ContextVar[Executor | None]] = ContextVar("raytx_executor", default=None)
+
+SKIPPED: Final = (
+    "a flow's requests skip the middlewares around Join ({}): pass `whole_app=True` to Join to "
+    "run them, or `whole_app=False` to keep skipping them"
+)
 
 
 class AsgiEndpoint:
@@ -325,3 +329,21 @@ def _run_in_executor(
     loop = own(None, run_once).get_loop()
     loop.call_later(_QUEUED_S_MAX, lambda: is_taken.locked() or own(spare, run_once))
     return asyncio.wrap_future(outcome, loop=loop)
+
+
+def names_around(join: type, app: Any) -> list[str]:
+    """Name the middlewares that a Starlette app has outside Join, from the outermost."""
+    entries = getattr(app, "user_middleware", [])
+    kinds = [getattr(entry.cls, "func", entry.cls) for entry in entries]
+    # The app may have added a function that returns Join.
+    factories = (at for at, kind in enumerate(kinds) if not isinstance(kind, type))
+    position = kinds.index(join) if join in kinds else max(factories, default=0)
+    return list(map(_name, entries[:position]))
+
+
+def _name(entry: Any) -> str:
+    # Starlette called them `options` before 0.35.
+    options = getattr(entry, "kwargs", None) or getattr(entry, "options", {})
+    named = options.get("dispatch") or entry.cls
+    named = getattr(named, "func", named)
+    return getattr(named, "__name__", type(named).__name__)

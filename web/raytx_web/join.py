@@ -6,13 +6,12 @@ import inspect
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from .asgi import AsgiEndpoint
+from .asgi import AsgiEndpoint, names_around
 from .callbacks import hold_background_tasks
 from .database import Database, as_list
 from .envelope import BYTES_MAX, DURATION_MS_MAX, PATH, Secrets
 from .lending.escapes import watch_engines
 from .lending.watched_threads import watch_threads
-from .outer_middlewares import names_around
 from .participant import Participant
 from .reception import Reception
 from .wsgi import serve_wsgi

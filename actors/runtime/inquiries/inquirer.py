@@ -10,7 +10,7 @@ from functools import partial
 
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
-from raytx.actors.runtime.inquiries.service_parts import ServiceParts
+from raytx.actors.runtime.inquiries.wounds import ServiceParts
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.steps.ledger import Key

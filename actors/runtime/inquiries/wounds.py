@@ -4,13 +4,39 @@ A wound asks a younger transaction to give up its locks, because an older transa
 those locks.
 """
 
-from raytx.actors.runtime.inquiries.service_parts import ServiceParts
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.orchestrator.wire.messages import Inquiry
+from raytx.actors.runtime.metrics import ServiceMeter
+from raytx.orchestrator.rpc.transport import RemoteOwners
+from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.orchestrator.wire.messages import CommandBatch, Inquiry
 from raytx.orchestrator.wire.statuses import LockWaitReport
 
 # The status lists at most this many steps that wait for a lock.
 WAITS_SHOWN_MAX = 100
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceParts:
+    """The parts that `Inquirer` and `WoundSender` both use to ask shards about open steps.
+
+    Args:
+        owner: reaches the shard that owns a transaction.
+        writer: runs the jobs that use the database or the lock table.
+        spawn: starts a task whose failure stops the actor.
+        obey: queues the commits and rollbacks in the shards' answers.
+    """
+
+    name: str
+    owner: RemoteOwners
+    writer: Writer
+    meter: ServiceMeter
+    spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+    obey: Callable[[list[CommandBatch]], None]
 
 
 class WoundSender:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 from raytx.orchestrator.core.commit.parking import parked_code
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state import views
-from raytx.orchestrator.core.state.failing_steps import failing_prepares
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.core.state.views import failing_prepares
 from raytx.orchestrator.wire.messages import Holder, HolderWait
 from raytx.orchestrator.wire.records import StoredTransaction
 

@@ -25,13 +25,13 @@ import msgspec
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import DeploymentRecord, of_copy, unconfirmed
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
+from raytx.orchestrator.storage.postgres.histories import SETTING, note_replication
 from raytx.orchestrator.storage.postgres.reader_pool import (
     borrowed,
     read_deployment,
     run_repeatable,
 )
 from raytx.orchestrator.storage.postgres.schema import ORIGIN
-from raytx.orchestrator.storage.postgres.synchronous import SETTING, note_replication
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
 from raytx.orchestrator.storage.tables import Rows, Sql, SqlQuery

@@ -16,10 +16,10 @@ import psycopg
 
 from raytx.orchestrator.storage.place import ReplicaReport, ReplicaRole
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, describe
+from raytx.orchestrator.storage.postgres.histories import withdraw_assurance
 from raytx.orchestrator.storage.postgres.lease import LEASE_S, RenewalWatch
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.session_marks import end_marked
-from raytx.orchestrator.storage.postgres.synchronous import withdraw_assurance
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.event_log import log_event

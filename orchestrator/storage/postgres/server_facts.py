@@ -1,9 +1,9 @@
 """The server properties that `raytx doctor` reads. Reading them needs no privileges."""
 
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from raytx.orchestrator.storage.connection_limit import ConnectionLimit
-from raytx.orchestrator.storage.postgres.connection_limits import LIMITS, limits_in
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.schema import SERVER_VERSION_MIN
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
@@ -40,6 +40,27 @@ _FACTS: Final = {
     "WHERE schemaname = ? ORDER BY n_dead_tup - n_live_tup DESC LIMIT 1",
 }
 
+# Only max_connections applies to a superuser. `reserved_connections` exists since PostgreSQL 16.
+# Amazon RDS reserves further connections, with a setting whose name depends on its version.
+# Without pg_monitor, the `backend_type` of another role's session is NULL.
+LIMITS: Final = """
+SELECT extract(epoch FROM pg_postmaster_start_time())::text, kind, name, most, count(pid),
+    count(pid) FILTER (WHERE application_name LIKE 'raytx/watch/%')
+FROM pg_roles r JOIN pg_database d ON rolname = session_user AND d.datname = current_database()
+CROSS JOIN LATERAL (VALUES
+    ('server', '', current_setting('max_connections')::int - CASE WHEN rolsuper THEN 0 ELSE
+        (SELECT sum(substring(current_setting(reserve, true), '^[0-9]+$')::int)::int
+        FROM unnest(ARRAY['superuser_reserved_connections', 'reserved_connections',
+            'rds.rds_reserved_connections', 'rds.rds_superuser_reserved_connections']) reserve)
+        END),
+    ('database', d.datname::text, CASE WHEN rolsuper THEN -1 ELSE datconnlimit END),
+    ('role', rolname::text, CASE WHEN rolsuper THEN -1 ELSE rolconnlimit END)
+) limits(kind, name, most)
+LEFT JOIN pg_stat_activity a ON datid IS NOT NULL AND usesysid IS NOT NULL
+    AND coalesce(backend_type, 'client backend') = 'client backend'
+    AND CASE kind WHEN 'role' THEN usesysid = r.oid WHEN 'database' THEN datid = d.oid ELSE true END
+WHERE most >= 0 GROUP BY 2, 3, 4 ORDER BY 2"""
+
 
 def read_limits(url: DatabaseUrl) -> tuple[ConnectionLimit, ...]:
     with borrowed(url) as connection:
@@ -54,3 +75,11 @@ def read_facts(url: DatabaseUrl) -> dict[str, Any]:
         }
     facts["free_connections"] = min(limit.free for limit in read_limits(url))
     return facts | {"schema": url.schema, "version_min": SERVER_VERSION_MIN}
+
+
+def limits_in(rows: Iterable[Sequence[Any]]) -> tuple[ConnectionLimit, ...]:
+    """Read the result of `LIMITS`, whose numbers may be texts."""
+    return tuple(
+        ConnectionLimit(server, kind, name, int(most), int(used), int(services))
+        for server, kind, name, most, used, services in rows
+    )

@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.advice import Advice, problem, warning
-from raytx.admin.health.failing_flows import RECENT_MINUTES
 from raytx.admin.health.failing_steps import Failing, failing_in
-from raytx.admin.health.observation import Observed
+from raytx.admin.health.observation import RECENT_MINUTES, Observed
 from raytx.admin.health.parts import (
     ACTORS,
     LOSS,

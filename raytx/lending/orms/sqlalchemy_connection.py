@@ -8,8 +8,7 @@ from functools import partial
 from typing import Any, Final, Self
 
 from ..concurrency.turns import TransactionTurns
-from ..drivers.driver_calls import AsyncDriver, DriverBlock
-from ..drivers.proxies import CursorProxy, Proxy
+from ..drivers.proxies import AsyncDriver, CursorProxy, DriverBlock, Proxy
 from ..drivers.psycopg_names import TransactionStatus
 from ..loan import Loan
 from ..savepoints.app_savepoints import Borrower

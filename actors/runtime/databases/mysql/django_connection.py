@@ -20,10 +20,10 @@ from raytx.actors.runtime.databases.adapters.django_adapter import (
     without_other_aliases,
 )
 from raytx.actors.runtime.databases.mysql.driver import BareDriver, MysqlDriver
+from raytx.actors.runtime.databases.mysql.link import MYSQL_LOGIN, watch_driver
 from raytx.actors.runtime.databases.mysql.mysqlclient import imitate_mysqlclient
 from raytx.actors.runtime.databases.mysql.options import driver_options
 from raytx.actors.runtime.databases.mysql.statements import statements_in
-from raytx.actors.runtime.databases.mysql.watched import MYSQL_LOGIN, watch_driver
 from raytx.actors.runtime.databases.port import Handler
 from raytx.lending.orms.django_caches import without_query_cache
 from raytx.lending.savepoints.own_sql import MUST_NOT_END

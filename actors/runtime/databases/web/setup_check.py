@@ -24,7 +24,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.outcomes import Mistake
 from raytx.actors.runtime.databases.web.probe import Probe
-from raytx.actors.runtime.databases.web.web_hazards import NO_REDIRECTS, old_middleware
+from raytx.actors.runtime.databases.web.session import NO_REDIRECTS, old_middleware
 from raytx.hazards.rules import (
     DEFAULT_RULES,
     ON_REQUEST,

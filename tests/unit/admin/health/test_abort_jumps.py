@@ -8,8 +8,7 @@ from msgspec.structs import replace
 
 from raytx.admin.health.abort_jumps import SHOWN_MS, abort_jumps
 from raytx.admin.health.diagnosis import advise, is_healthy
-from raytx.admin.health.failing_flows import FailingFlow
-from raytx.admin.health.observation import Observed
+from raytx.admin.health.observation import FailingFlow, Observed
 from raytx.deploy.record import following
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Definitions, DeployedRelease

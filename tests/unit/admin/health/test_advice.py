@@ -9,7 +9,7 @@ from rich.console import Console
 from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.advice import incidents, warning
 from raytx.admin.health.diagnosis import advise, apply_rules
-from raytx.admin.health.failing_flows import FailingFlow
+from raytx.admin.health.observation import FailingFlow
 from raytx.cli.status import advice_text
 from raytx.orchestrator.retry import PROVIDER_IS_DOWN
 from raytx.orchestrator.storage.place import DeployedRelease

@@ -12,8 +12,12 @@ from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.advice import Severity
 from raytx.admin.health.deployment_rules import RESTARTS_MAX
 from raytx.admin.health.diagnosis import RULES, advise, is_healthy
-from raytx.admin.health.failing_flows import FailingFlow
-from raytx.admin.health.observation import Observed, describe_pause, unauthenticated_address
+from raytx.admin.health.observation import (
+    FailingFlow,
+    Observed,
+    describe_pause,
+    unauthenticated_address,
+)
 from raytx.deploy.record import RunMode
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import PROVIDER_IS_DOWN, PROVIDER_REPLAYS
