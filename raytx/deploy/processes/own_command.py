@@ -40,8 +40,6 @@ IMPATIENCE_S_MIN = 5.0
 _LAST_WORDS_S_MAX: Final = 2.0
 _STOP_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 
-_AWAITED: Final = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
-
 
 class OwnCommand(Reporter):
     """Prints the reports that a supervisor in another process would send to the command.
@@ -243,35 +241,3 @@ def call_later(delay_s: float, callback: Callable[[], object]) -> threading.Time
     timer.daemon = True
     timer.start()
     return timer
-
-
-def leave_first_process() -> None:
-    """Return in a process whose pid is not 1. Call this before any thread is started.
-
-    That process inherits every orphan, and the kernel shields it from the signal with which the
-    watchdog ends stuck code. The command therefore goes on in a child, while the first process runs
-    this file as a script. It imports nothing from raytx, so that it needs little memory.
-    """
-    if os.getpid() != 1:
-        return
-    # The signals stay blocked across the exec, so none is lost.
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
-    if child := os.fork():
-        os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, str(child)])  # noqa: S606 - this file
-    signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
-def _watch(child: int) -> NoReturn:
-    """Pass stop signals on to the child, reap all processes, and exit as the child does."""
-    while True:
-        ended, status = os.waitpid(-1, os.WNOHANG)
-        if ended == child:
-            code = os.waitstatus_to_exitcode(status)
-            # As in a shell, a process that a signal has killed yields 128 plus its number.
-            sys.exit(code if code >= 0 else 128 - code)
-        if not ended and (number := signal.sigwait(_AWAITED)) != signal.SIGCHLD:
-            os.kill(child, number)
-
-
-if __name__ == "__main__":
-    _watch(int(sys.argv[1]))

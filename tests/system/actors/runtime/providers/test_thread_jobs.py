@@ -94,7 +94,7 @@ def thread(request):
 @pytest.fixture
 def events(monkeypatch):
     logged = []
-    for module in "async_calls", "last_requests", "hung_calls":
+    for module in "async_calls", "hung_calls":
         monkeypatch.setattr(
             f"raytx.actors.runtime.providers.{module}.log_event",
             lambda event, **_: logged.append(event),
