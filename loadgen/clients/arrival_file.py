@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from raytx.loadgen.tables.cells import Numbers, TimeUnit, date_reader, elapsed_reader
 from raytx.loadgen.tables.table import Table, TableError, TableFormat, open_table, plain_name
-from raytx.orchestrator.values.time_forms import read_iso
+from raytx.orchestrator.values.time_forms import ISO_DATE, read_iso
 
 TIME: Final = "time"
 COUNT: Final = "count"
@@ -77,6 +77,8 @@ def _read(table: Table, form: TableFormat) -> Recorded:
     names = [name.strip() for name in table.header.cells]
     count_at = _count_column(names, form)
     time_at = _time_columns(names, count_at, form)
+    if TIME not in form.columns and len(time_at) == 1:
+        _refuse_coarser_time(names, first.cells, time_at[0])
     read_time = None
     for line, cells, problem in chain([first], table.rows):
         if problem:
@@ -131,6 +133,15 @@ def _time_columns(names: Sequence[str], count_at: int | None, form: TableFormat)
             f"it has none; {_columns(names)}"
         )
     return found
+
+
+def _refuse_coarser_time(names: Sequence[str], cells: Sequence[str], time_at: int) -> None:
+    """Refuse a column of days beside one with times of day, because it would lose the bursts."""
+    row = dict(zip(names, map(str.strip, cells), strict=False))
+    finer = [name for name, cell in row.items() if ":" in cell and read_iso(cell)]
+    if finer and ISO_DATE.fullmatch(row.get(names[time_at], "")):
+        options = f"{_option(TIME, finer[0])} or {_option(TIME, names[time_at])}"
+        raise TableError(f"its time column is ambiguous: pass {options}")
 
 
 def _chosen(names: Sequence[str], role: str, form: TableFormat) -> int:

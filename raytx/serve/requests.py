@@ -167,6 +167,8 @@ def changes_of(request: Request) -> tuple[str | None, int]:
 
 
 def refuse_parameters_except(request: Request, *known: str) -> None:
+    if "saga" in request.query_params and "flow" in known:
+        raise _invalid_parameter("saga", "is unknown: write flow")
     if unknown := request.query_params.keys() - set(known):
         raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
 

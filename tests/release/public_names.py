@@ -92,7 +92,7 @@ def _describe_class(cls: type) -> dict[str, Any]:
 def _assigned_by_init(cls: type) -> list[str]:
     init = vars(cls).get("__init__")
     return (
-        [one.argval for one in dis.get_instructions(init) if one.opname == "STORE_ATTR"]
+        [one.argval for one in dis.get_instructions(inspect.unwrap(init)) if one.opname == "STORE_ATTR"]
         if inspect.isfunction(init)
         else []
     )

@@ -116,7 +116,8 @@ def pending_migrations(service: Any, stored: str | None) -> Sequence[StateMigrat
             raise config_error(
                 f"service {service.name!r}: the new migration {where} needs a name of its own, "
                 f"because raytx remembers migrations by name, but it is called {name}: write it "
-                f"as a function with `def`, {_RULE}"
+                f"as a function with `def`, {_RULE}. If another deployment has already applied "
+                f"it, call it applied_{position}"
             )
     return migrations[len(applied) :]
 

@@ -24,7 +24,10 @@ def describe_step_wait(step: StepFacts) -> str:
     if step.awaits_turn:
         return f"{text}, whose provider has a rate limit: allow more time, or submit less at once"
     if step.outside_calls and not step.is_subflow:
-        return f"{text}, which was waiting for an external system (calls: {step.outside_calls})"
+        return (
+            f"{text}, which was waiting for an external system (calls: {step.outside_calls}); "
+            "if a call hangs, set a shorter `call_ms_max`, so that it is repeated in time"
+        )
     return f"{text}: {step.wait_reason}" if step.wait_reason else text
 
 

@@ -171,3 +171,16 @@ async def test_other_origins_are_refused(client, allowed, origin):
 def test_wrong_options_are_refused(client, options, says):
     with pytest.raises(DefiniteError, match=f"E_CONFIG.*{says}"):
         caller(client, **options)
+
+
+@pytest.mark.parametrize(
+    ("method", "address", "remedy"),
+    [
+        ("POST", "/v1/sagas/place_order/transactions", "write `/v1/flows/`"),
+        ("GET", "/v1/transactions/search?saga=place_order", "write flow"),
+    ],
+)
+async def test_a_removed_address_names_its_replacement(client, method, address, remedy):
+    answer = await caller(client).request(method, address)
+    assert answer.is_client_error
+    assert remedy in answer.json()["detail"]

@@ -203,6 +203,12 @@ def test_each_row_is_an_arrival_at_its_time(tmp_path, content):
             86_400,
         ),
         (
+            "date,created_at\n2011-03-28,2011-03-28T10:00\n2011-03-29,2011-03-29T10:01\n",
+            "pass --column time=created_at or --column time=date",
+            {"columns": {"time": "created_at"}},
+            86_460,
+        ),
+        (
             "t,n,hits,calls\n0,1,2,3\n1,1,2,3\n",
             "choose 'hits' or 'calls' with --column",
             {"columns": {"count": "calls"}},

@@ -60,6 +60,14 @@ def test_a_new_lambda_is_refused() -> None:
         pending([], [lambda key, value: {key: value}])
 
 
+def test_the_advised_name_of_an_applied_lambda_suits_both_old_and_new_data() -> None:
+    unnamed = SHARING_A_NAME["lambdas"][0]
+    with pytest.raises(DefiniteError, match="already applied it, call it applied_0"):
+        pending([], [unnamed])
+    assert pending([unnamed], [applied_0]) == []
+    assert pending([], [applied_0]) == [applied_0]
+
+
 @pytest.mark.parametrize("kind", SHARING_A_NAME)
 def test_applied_migrations_may_keep_a_shared_name(kind: str) -> None:
     applied = list(SHARING_A_NAME[kind])

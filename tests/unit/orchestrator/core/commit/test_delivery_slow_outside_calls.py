@@ -45,6 +45,7 @@ def test_an_abort_reports_the_number_of_calls_rather_than_messages() -> None:
     assert outcome.code == "E_TIMEOUT"
     assert outcome.attempts == 1
     assert "an external system (calls: 1)" in outcome.message
+    assert "`call_ms_max`" in outcome.message
     rollback = shard.sent[-1].command
     assert rollback.kind is Kind.ROLLBACK
     shard.say(rollback, Status.WORKING, calls=1)
