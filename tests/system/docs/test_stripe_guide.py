@@ -64,8 +64,8 @@ from shop.stripe_cards import Cards
 
 cards = Cards()
 call = Call("key", "request", 1, "transaction", "step")
-assert cards.prepare_hold(call, ("declined", 500)).code == "DECLINED"
-reference = cards.prepare_hold(call, ("visa", 500)).reference
+assert cards.prepare_hold(call, "declined", 500).code == "DECLINED"
+reference = cards.prepare_hold(call, "visa", 500).reference
 assert cards.perform_capture(call, reference) is None
 assert cards.perform_refund(call, Payment(reference=reference, cents=100)) is None
 cards.perform_void(call, reference)
@@ -95,7 +95,7 @@ def account(monkeypatch):
 
 @pytest.fixture
 def held(account):
-    return Cards().prepare_hold(CALL, ("visa", 4_000)).reference
+    return Cards().prepare_hold(CALL, "visa", 4_000).reference
 
 
 def refund(reference, cents):
@@ -115,18 +115,18 @@ def test_a_partial_capture_is_no_payment(account, held):
 
 def test_the_repeat_of_a_paid_order_keeps_its_payment(held):
     assert Cards().perform_capture(CALL, held) is None
-    assert Cards().prepare_hold(CALL, ("visa", 4_000)).reference == held
+    assert Cards().prepare_hold(CALL, "visa", 4_000).reference == held
 
 
 def test_an_amount_below_the_minimum_is_no_decline(account):
-    assert Cards().prepare_hold(CALL, ("visa", 49)).code == "PAYMENT_REJECTED"
+    assert Cards().prepare_hold(CALL, "visa", 49).code == "PAYMENT_REJECTED"
 
 
 def test_a_rejected_confirmation_is_refused_and_cannot_take_effect_later(account):
     change = account.change
     rejected = fake_stripe.error(400, "payment_method_unexpected_state")
     account.change = lambda one, action: rejected if action == "confirm" else change(one, action)
-    assert Cards().prepare_hold(CALL, ("visa", 4_000)).code == "PAYMENT_REJECTED"
+    assert Cards().prepare_hold(CALL, "visa", 4_000).code == "PAYMENT_REJECTED"
     assert [one["status"] for one in account.intents.values()] == ["canceled"]
 
 
