@@ -141,7 +141,6 @@ def test_each_engine_gets_the_losses_that_it_can_have():
         ({"faults": "power", "postgres": True}, "power need database files"),
         ({"postgres": True, "disk_mb": 512}, "drop --data and --disk-mb"),
         ({"postgres": True, "failovers": 1}, "separate run"),
-        ({"postgres": True, "zombies": 1}, "cannot be combined"),
     ],
 )
 def test_impossible_losses_are_refused(options, message):

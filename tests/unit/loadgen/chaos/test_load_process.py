@@ -275,6 +275,7 @@ def test_a_run_prints_the_command_to_reproduce_it(more, kind):
         {"zombies": 1, "faults": "kill"},
         {"partitions": 1, "disk_mb": 512},
         {"zombies": 1, "rpc_percent": 1},
+        {"zombies": 1, "postgres": True},
     ],
 )
 def test_incompatible_options_are_refused(more):
