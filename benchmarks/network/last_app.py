@@ -21,6 +21,10 @@ class LastStock(Stock):
         sell_one(session, order.number, order.item)
 
 
+class SerializableStock(LastStock):
+    transaction_isolation = "SERIALIZABLE"
+
+
 class Provider(Service):
     """Takes the place of the wallets. It authorizes a payment, and later captures or voids it."""
 
@@ -60,3 +64,4 @@ def _app_with(*services: Service, **flows: Callable[[Tx, Order], Awaitable[None]
 
 databases = _app_with(LastStock(), Wallets(), order=place)
 provider = _app_with(LastStock(), Provider(), order=place, sale=buy)
+serializable_provider = _app_with(SerializableStock(), Provider(), order=place, sale=buy)

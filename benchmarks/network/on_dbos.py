@@ -3,7 +3,7 @@
 Datasources are DBOS's idiom for exactly-once SQL. Plain steps are quicker, but their SQL must be
 made idempotent by hand. Both run at READ COMMITTED, and refund the debit of a refused order. With
 the further argument `provider`, an order authorizes a payment, and then captures or voids it.
-Such a program can also hold a sale.
+Such a program can also hold a sale. With `serializable`, datasources run at that level.
 """
 
 import sys
@@ -39,22 +39,22 @@ class NoItemError(Exception):
     pass
 
 
-def with_datasources(*urls: str) -> tuple[Step, Step, Step]:
+def with_datasources(*urls: str, level: Any) -> tuple[Step, Step, Step]:
     create = partial(SQLAlchemyDatasource.create, engine_kwargs={"pool_size": CALLERS})
     stock, wallets = map(create, urls)
 
-    @wallets.transaction(isolation_level="READ COMMITTED")
+    @wallets.transaction(isolation_level=level)
     def pay(number: int, amount: int) -> None:
         wallets.sql_session().connection().exec_driver_sql(PAY, (amount, number % ROWS))
 
-    @stock.transaction(isolation_level="READ COMMITTED")
+    @stock.transaction(isolation_level=level)
     def sell(number: int, item: int) -> None:
         db = stock.sql_session().connection()
         db.exec_driver_sql(INSERT, (number, item))
         if not db.exec_driver_sql(SELL, (item,)).rowcount:
             raise NoItemError
 
-    @stock.transaction(isolation_level="READ COMMITTED")
+    @stock.transaction(isolation_level=level)
     def sell_by_orm(number: int, item: int) -> None:
         sell_one(stock.sql_session(), number, item)
 
@@ -113,7 +113,8 @@ def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> Non
             "db_engine_kwargs": {"pool_pre_ping": False},
         }
     )
-    chosen = with_steps if "steps" in variant else with_datasources
+    level = "SERIALIZABLE" if "serializable" in variant else "READ COMMITTED"
+    chosen = with_steps if "steps" in variant else partial(with_datasources, level=level)
     pay, sell, sell_by_orm = chosen(stock, wallets)
 
     @DBOS.workflow()

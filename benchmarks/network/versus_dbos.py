@@ -23,8 +23,10 @@ SYSTEMS: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "provider": {
         "raytx on Ray": ("on_raytx", "last_app:provider", "ray"),
         "raytx in process": ("on_raytx", "last_app:provider", "process"),
+        "raytx SERIALIZABLE": ("on_raytx", "last_app:serializable_provider", "process"),
         BASE: ("on_dbos", "steps", "provider"),
         "DBOS datasources": ("on_dbos", "datasources", "provider"),
+        "DBOS SERIALIZABLE": ("on_dbos", "datasources", "serializable", "provider"),
     },
     "two databases": {
         "direct steps on Ray": ("on_raytx", "direct_app:app", "ray"),
