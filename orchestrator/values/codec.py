@@ -38,7 +38,7 @@ from raytx.orchestrator.values.comparison import (
     records_in,
     restore_fields_set,
 )
-from raytx.orchestrator.values.named_tuples import Layouts, layouts_of, moved_fields
+from raytx.orchestrator.values.named_tuples import ARGUMENTS, Layouts, layouts_of, moved_fields
 from raytx.orchestrator.values.notes import (
     Notes,
     TypedForm,
@@ -341,12 +341,16 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
     if len(targets) != 1:
         return encode_data(request)
     (target,) = targets
+    layouts = target.layouts
+    if ARGUMENTS in layouts and not isinstance(request, tuple):
+        # Only a tuple stands for several arguments.
+        layouts = {name: fields for name, fields in layouts.items() if name != ARGUMENTS}
     if not target.is_open and (payload := target.shortcut(request)):
-        return with_notes(payload, Notes(layouts=target.layouts)) if target.layouts else payload
+        return with_notes(payload, Notes(layouts=layouts)) if layouts else payload
     request = boxed(target.model, request)
     if type(request) is target.model:
         return target.encode(request)[0]
-    return encode_data(request, keeps_types=target.is_open, layouts=target.layouts)
+    return encode_data(request, keeps_types=target.is_open, layouts=layouts)
 
 
 def encode_data(data: Any, *, keeps_types: bool = True, layouts: Layouts | None = None) -> bytes:

@@ -41,13 +41,16 @@ class Parameters(Codec):
 
     def decode(self, payload: bytes, *, is_new: bool = False) -> Any:
         """Also read a request that lacks optional arguments."""
-        if self.shorter is not None and not has_moved(given := _names_in(payload), self.names):
-            # One argument may look like a tuple of several, but then has no names.
-            is_short = len(self.names) > max(1, len(given))
-            readers = (super().decode, self._decode_shorter)
-            for read in reversed(readers) if is_short else readers:
-                with suppress(ValidationError):
-                    return read(payload, is_new=is_new)
+        if self.shorter is None or has_moved(given := _names_in(payload), self.names):
+            return super().decode(payload, is_new=is_new)
+        if given:
+            is_short = len(decode_plain(payload)) < len(self.names)
+            return (self._decode_shorter if is_short else super().decode)(payload, is_new=is_new)
+        # Without names, this is one argument, or else a tuple that its caller has packed.
+        readers = (super().decode, self._decode_shorter)
+        for read in reversed(readers) if len(self.names) > 1 else readers:
+            with suppress(ValidationError):
+                return read(payload, is_new=is_new)
         return super().decode(payload, is_new=is_new)
 
     def arguments_in(self, request: Any) -> Sequence[Any]:

@@ -127,6 +127,26 @@ def test_each_argument_is_validated_and_counted():
             bench.done("t", *call)
 
 
+@pytest.mark.parametrize("arguments", [("tea",), ("tea", "gift"), (["tea"], "", 0)])
+def test_invalid_arguments_are_not_read_as_one_list(arguments):
+    def pack(
+        self, state, skus: list[Any], note: str = "", count: Annotated[int, Field(gt=0)] = 1
+    ) -> None: ...
+
+    bench = bench_of(transact_pack=pack, query_pack=pack)
+    with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
+        bench.done("t", "pack", *arguments)
+    with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
+        bench.query("pack", *arguments)
+
+
+@pytest.mark.parametrize("skus", [["tea"], ["tea", "jam"], ["tea", "jam", "gin"]])
+def test_the_list_that_a_saga_builds_is_one_argument(skus):
+    codec = Parameters(["skus", "note", "count"], [list[str], str, int], ["", 1])
+    assert codec.decode(encode_request(skus, (codec,))).root == (skus, "", 1)
+    assert codec.decode(encode_request((skus, "gift"), (codec,))).root == (skus, "gift", 1)
+
+
 def test_a_parameter_may_be_named_result_or_reason():
     calls = []
 
