@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 
 from raytx import StepError
-from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.messages import Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, ship, take
 
 
@@ -44,8 +44,39 @@ async def after_a_named_one(tx, order):
     await bare(tx, order)
 
 
+async def undoes_a_sibling(tx, _):
+    with suppress(BaseException):
+        await tx.gather(add(tx), add(tx, -1))
+    await ship(tx)
+    await add(tx)
+
+
+async def reports_the_error(tx, _):
+    try:
+        await add(tx, -1)
+    except BaseException as error:  # noqa: BLE001
+        await take(tx, len(repr(error)))
+
+
+async def drops_the_traceback(tx, _):
+    try:
+        await add(tx, -1)
+    except BaseException as error:  # noqa: BLE001
+        error.with_traceback(None)
+
+
 @pytest.mark.parametrize(
-    "function", [bare, around_a_gather, reads_the_error, before_a_wait, after_a_named_one]
+    "function",
+    [
+        bare,
+        around_a_gather,
+        reads_the_error,
+        before_a_wait,
+        after_a_named_one,
+        undoes_a_sibling,
+        reports_the_error,
+        drops_the_traceback,
+    ],
 )
 def test_a_flow_that_catches_everything_fails_with_the_remedy(function) -> None:
     bench = FlowBench(function)
@@ -133,3 +164,24 @@ def test_a_loop_of_caught_failures_costs_one_more_run() -> None:
     assert bench.said(bench.submit()) == ("COMMITTED", "")
     # Each refusal of a locking step runs the function again anyway.
     assert len(runs) == 1 + 20 + 1
+
+
+def test_a_failure_in_a_second_execution_is_checked_although_the_log_has_a_later_stage() -> None:
+    async def receives(tx, _):
+        await tx.wait(approval)
+        with suppress(BaseException):
+            await add(tx)
+        await tx.receive(approval)
+        await ship(tx)
+
+    bench = FlowBench(receives)
+    bench.submit()
+    bench.signal(item="early")
+    bench.silent = {"ship"}
+    bench.signal()
+    bench.silent = {"add"}
+    bench.restart()
+    bench.silent = set()
+    bench.reply(bench.sent[-1], Status.NO, code="SOLD_OUT")
+    assert bench.steps(Kind.COMMIT) == []
+    assert "swallows the failure of wallet.add" in bench.stored().parked[0].message
