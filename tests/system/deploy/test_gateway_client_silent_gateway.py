@@ -16,7 +16,7 @@ from system.deploy.small_deployment import SmallDeployment
 def proxied(tmp_path, monkeypatch):
     """A deployment whose record names a proxy as its gateway."""
     monkeypatch.setattr(gateway_client, "PING_S", 0.01)
-    monkeypatch.setattr(gateway_client, "QUIET_S", 0.2)
+    monkeypatch.setattr(gateway_client, "SILENT_S", 0.2)
     monkeypatch.setattr(gateway_client, "CONNECT_S_MAX", 0.2)
     deployment = SmallDeployment(tmp_path / "data")
     address = deployment.gateway.address
