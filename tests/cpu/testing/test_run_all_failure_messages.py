@@ -13,7 +13,7 @@ import pytest
 from rich.console import Console
 
 from polling import WAIT_S
-from raytx import App, Call, Saga, Service, State, Step, Tx
+from raytx import App, Call, NotYet, Refused, Saga, Service, State, Step, Tx
 from raytx.cli import testing as prove
 from raytx.testing import Options, Simulator, Workload, given, run_all, run_report, sweep
 from raytx.testing.simulation import simulator
@@ -97,6 +97,27 @@ def test_a_random_schedule_reports_the_error_of_a_parked_step_first() -> None:
     app = App([Printer()], [saga])
     _, text = Simulator(Workload(app, "send")).run(0, Options(attempts_max=1)).violation
     assert "the printer is on fire" in text.partition("not at rest")[0]
+
+
+@pytest.mark.parametrize(
+    ("answer", "headline"),
+    [
+        (Refused("NO_ADDRESS", "moved"), "step 'tell' at 'pager' is parked: NO_ADDRESS: moved"),
+        (NotYet("the line is busy"), "step 'tell' at 'pager' keeps waiting: the line is busy"),
+    ],
+)
+def test_a_call_that_is_always_refused_is_named_first(answer, headline) -> None:
+    class Pager(Service):
+        name = "pager"
+
+        async def perform_tell(self, call: Call, request: Parcel) -> Refused | NotYet | None:
+            return answer
+
+    async def tells(tx: Tx, parcel: Parcel) -> None:
+        tx.after_commit("pager.tell", parcel)
+
+    _, text = Simulator(Workload(app_of(tells, Pager()), "send")).run(0, Options()).violation
+    assert text.splitlines()[0] == headline
 
 
 class Courier(Service):

@@ -28,13 +28,19 @@ class Breach(NamedTuple):
 
 
 def app_errors(cluster: World) -> list[str]:
-    """Return the errors from the app's code, and those of parked steps and flows."""
+    """Return the errors from the app's code, and why steps and flows are parked or waiting."""
     log = cluster.served_log()
     held = log.held().values() if log else ()
     parked = [describe_error(parked) for stored in held for parked in stored.parked if parked.code]
+    waits = [
+        f"{_step_of(wait)} keeps waiting: {wait.message}"
+        for stored in held
+        for wait in stored.waits
+        if wait.step
+    ]
     shard = cluster.roles.get("shard-0")
     ticks = shard.schedule_errors() if isinstance(shard, SimulatedShard) else []
-    return list(dict.fromkeys([*cluster.mistakes, *parked, *ticks]))
+    return list(dict.fromkeys([*cluster.mistakes, *parked, *ticks, *waits]))
 
 
 def explained(cluster: World, failure: str) -> str:
@@ -64,7 +70,13 @@ def describe_error(record: Decided | Parked) -> str:
     text = f"{record.code}: {record.message}"
     if record.code == ErrorCode.FLOW_FAILED:
         text += await_advice(record.message)
-    is_parked = isinstance(record, Parked) and not record.step
+    if isinstance(record, Parked) and record.step:
+        return f"{_step_of(record)} is parked: {text}"
+    is_parked = isinstance(record, Parked)
     if is_parked and record.code in _AFTER_A_WAIT and MAY_ABORT not in record.message:
         text += "\nthe transaction has waited or has no caller, so it is parked instead of aborted"
     return text
+
+
+def _step_of(record: Parked) -> str:
+    return f"step {record.step!r} at {record.service!r}"
