@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from pydantic import SecretStr
 
-from raytx import Call, NotYet, Refused, Service
+from raytx import Call, NotYet, Refused, Service, State
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.steps.ledger import RowState
 from raytx.actors.runtime.stored_state.store import Store, row_of
@@ -447,3 +447,15 @@ def test_a_participant_whose_ledger_is_broken_is_found(store, make_participant, 
 def test_a_perform_that_succeeds_twice_is_found():
     report = check(over(Forgetful), requests={"tell": [{"quantity": 1}]})
     assert "handlers ran twice for one transaction: [('perform'" in str(report)
+
+
+def test_a_perform_that_runs_again_after_its_success_is_found_although_it_refuses():
+    class Once(type(over(Forgetful))):
+        def perform_tell(self, state: State, request: wrong.Take) -> Refused | None:
+            if state.get("told"):
+                return Refused("ALREADY_TOLD")
+            state["told"] = [request.quantity]
+            return None
+
+    report = check(Once(), requests={"tell": [{"quantity": 1}]})
+    assert "a repeated perform got the reply" in str(report)
