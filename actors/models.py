@@ -1,4 +1,4 @@
-"""The requests and refusal codes of the example apps, with their field types and base models."""
+"""The requests and refusal codes of the example shop, with their field types and base models."""
 
 from dataclasses import dataclass
 from enum import StrEnum
