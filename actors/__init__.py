@@ -1,1 +1,1 @@
-"""Services: their base classes, the actor that runs them, and the example apps."""
+"""Services: their base classes, the actor that runs them, and the example shop."""

@@ -69,17 +69,14 @@ def run_chaos(data, payment_url, loyalty_url):
 
 
 def committed_orders(data):
-    """The amount of each committed order, by transaction."""
+    """The amount of each committed order, by the identity with which its references begin."""
     with closing(LogReader(DataDirectory(data).read_log())) as log:
         committed = [
-            one.transaction
+            log.stored(one.transaction).begun
             for one in log.iterate()
             if one.saga == place_order.name and one.state in ("committing", "committed")
         ]
-        return {
-            one: place_order.decode_input(log.stored(one).begun.input).amount_minor
-            for one in committed
-        }
+        return {one.identity: place_order.decode_input(one.input).amount_minor for one in committed}
 
 
 def wrong_payments(orders, payments):

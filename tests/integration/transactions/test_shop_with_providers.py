@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,8 @@ from raytx.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.transaction_log.reader import LogReader
 
 APP = "integration.quick_cards_app:app"
 ORDERS = 160
@@ -67,7 +70,12 @@ def test_the_providers_records_match_the_ledger(shop_of, payment_port: socket.so
         ]
         assert all(refund.outcome(WAIT_S).committed for refund in refunds)
         totals = shop.audit()["totals"]
-        committed = {outcome.transaction for outcome in outcomes if outcome.committed}
+        with closing(LogReader(place_at(shop.deployment.data_dir).read_log())) as log:
+            committed = {
+                log.stored(outcome.transaction).begun.identity
+                for outcome in outcomes
+                if outcome.committed
+            }
         captured = {
             payment["metadata"]["key"].partition("-")[0]
             for payment in provider.payments.values()
