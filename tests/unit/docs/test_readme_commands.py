@@ -89,6 +89,8 @@ def wrong_options(page: str) -> list[str]:
     # These options belong to docs/generate.py, tests/chaos/canaries.py, tests/seeded/hunt.py,
     # tests/mutation/run.py, CPython's configure and Django's migrate.
     scripts = {"--noinput", "--check", "--leak", "--refresh", "--quick", "--enable-optimizations"}
+    # These belong to tests/chaos/modes.
+    scripts |= {"--databases", "--zombies", "--partitions"}
     known = set().union(*commands().values(), benchmark_options()) | {"--version"} | scripts
     alone = [span for span in SPAN.findall(FENCED.sub("", page)) if span.startswith("--")]
     return [option for span in alone for option in OPTION.findall(span) if option not in known]

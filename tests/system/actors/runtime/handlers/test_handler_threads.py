@@ -247,7 +247,7 @@ async def ask(self, sale: Sale) -> None: ...
         ({"commit_pay": unannotated}, "commit_pay must be `async def` or annotate"),
         ({"commit_pay": with_yield}, "contains a yield"),
         ({"rollback_pay": None}, "a call that has timed out may have taken effect"),
-        ({"ask_pay": ask}, "prepare_pay takes 2 arguments"),
+        ({"ask_pay": ask}, "ask_pay is not allowed together with"),
     ],
 )
 def test_a_wrong_handler_beside_plain_ones_is_refused(members, words):

@@ -6,9 +6,10 @@ from contextlib import suppress
 
 import pytest
 
-from raytx import StepError
+from raytx import App, Flow, Refused, SerializableService, State, StepError
 from raytx.orchestrator.wire.messages import Kind, Status
-from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, ship, take
+from raytx.testing import given
+from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, add, approval, ship, take
 
 
 async def bare(tx, _):
@@ -185,3 +186,28 @@ def test_a_failure_in_a_second_execution_is_checked_although_the_log_has_a_later
     bench.reply(bench.sent[-1], Status.NO, code="SOLD_OUT")
     assert bench.steps(Kind.COMMIT) == []
     assert "swallows the failure of wallet.add" in bench.stored().parked[0].message
+
+
+class Shelf(SerializableService):
+    def __init__(self, name):
+        self.name = name
+        super().__init__()
+
+    def transact_take(self, state: State, count: int) -> Refused | None:
+        return Refused("SOLD_OUT") if count else None
+
+
+@pytest.mark.parametrize(
+    ("caught", "outcome"),
+    [(StepError, ["COMMITTED"]), (BaseException, ["ABORTED", "E_FLOW_FAILED"])],
+)
+def test_only_the_failure_that_a_gather_raises_is_checked(caught, outcome) -> None:
+    shelves = [Shelf("left"), Shelf("right")]
+
+    async def both_fail(tx, _):
+        with suppress(caught):
+            await tx.gather(*(tx.step(shelf.transact_take, 1) for shelf in shelves))
+        await tx.step(shelves[0].transact_take, 0)
+
+    flow = Flow(name="order", input=Number, run=both_fail, services=shelves)
+    given(App(flows=[flow])).submitted(flow, Number(n=1)).expect(*outcome)
