@@ -332,7 +332,10 @@ class KilledNodes(Fault):
 
     kind = FaultKind.NODE
     # The kinds of node, in the order in which they are killed.
-    WORKER, SUPERVISOR, HEAD = KINDS = ("worker node", "supervisor's node", "head node")
+    WORKER = "worker node"
+    SUPERVISOR = "supervisor's node"
+    HEAD = "head node"
+    KINDS = (WORKER, SUPERVISOR, HEAD)
     SUPERVISORS = 2
 
     def describe(self) -> str:

@@ -42,7 +42,7 @@ _SHARED_FILE: Final = "raytx.sql"
 # At most one server that outlasts the blocks, with the database of each `DjangoService` at first.
 _SHARED: list[tuple[TemporaryServer, dict[str, str]]] = []
 
-# Whoever runs the file takes the place of the roles that have run the migration.
+# The role that runs the file replaces the roles that ran the migration.
 _OWN_ROLE: Final = re.compile(rf"(?:(?<=TO )|(?<=FROM )|(?<=ROLE )|(?<=, ))({USER}|{MIGRATOR})\b")
 _NAMES_ROLES: Final = re.compile(
     r"^(?:GRANT|REVOKE|CREATE POLICY|ALTER DEFAULT PRIVILEGES|ALTER .* OWNER TO) .*", re.MULTILINE
