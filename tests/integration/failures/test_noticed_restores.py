@@ -269,7 +269,7 @@ def test_reconcile_finds_the_repeat_of_a_refunded_order(data):
     cards.is_regretted = False
     run(restored, "unpaid")
     found = json.loads(raytx("reconcile", *refunds, "--json", "--data", restored, exit_code=1))
-    assert [(one["key"], one["is_unpaid"]) for one in found["refunded"]] == [
+    assert [(one["key"], one["is_relied_on"]) for one in found["refunded"]] == [
         ("unpaid", True),
         ("", False),
         ("aborted again", False),
@@ -277,3 +277,19 @@ def test_reconcile_finds_the_repeat_of_a_refunded_order(data):
     text = raytx("reconcile", *refunds, "--data", restored, exit_code=1)
     assert "is COMMITTED, but unpaid" in " ".join(text.split())
     raytx("reconcile", "--refunded", "ch_123", "--data", restored, exit_code=2)
+
+
+def test_reconcile_finds_a_payment_that_only_the_lost_run_has_made(data):
+    run(data, "o1")
+    (own,) = cards.charged
+    assert "under the same key" in " ".join(
+        raytx("reconcile", "--charged", own, "--data", data).split()
+    )
+    charges = "--charged", f"{own}-prepare", "--charged", f"{own}.r1-prepare"
+    found = json.loads(raytx("reconcile", *charges, "--json", "--data", data, exit_code=1))
+    assert [(one["key"], one["is_unknown"]) for one in found["charged"]] == [
+        ("o1", False),
+        ("o1", True),
+    ]
+    text = raytx("reconcile", *charges, "--data", data, exit_code=1)
+    assert "does not know this payment: refund it" in " ".join(text.split())

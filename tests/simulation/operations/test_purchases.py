@@ -4,7 +4,9 @@ from functools import partial
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
+from raytx.admin.data import lost_payments
 from raytx.orchestrator.core.policy import loss_rules, lost_requests
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.core.recovery.lost_commits import LostCommits
@@ -13,12 +15,16 @@ from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options
 from simulation import repeats
+from simulation.engine.observers.situations import Situation
 from simulation.engine.operations import immediate_charges, restore
 from simulation.engine.operations.payments import Payments
+from simulation.engine.place import SimulatedPlace
+from simulation.hunt import run_case
 from simulation.planted import BEGUN_WRITES
 from simulation.purchases import simulator
 
 SEEDS_MAX = 1_000
+PAYS_WITH_A_REPLACEMENT = 393
 _CANCELS = {Evidence.UNCHECKED: PERMITTED[Evidence.NOT_DUE]}
 _UNPAID = "ends without its captured payment"
 BUGS = {
@@ -122,7 +128,7 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
     ("bug", "sign"),
     [
         (patch.object(Repeats, "identity_of", lambda *_: ""), "pays for"),
-        (patch.object(immediate_charges, "refunded_orders", lambda *_: []), "commits unpaid"),
+        (patch.object(immediate_charges, "orders_of_payments", lambda *_: []), "commits unpaid"),
     ],
     ids=["a repeat gets new keys", "reconcile misses a refund"],
 )
@@ -131,6 +137,40 @@ def test_a_bug_in_the_repeats_from_other_processes_is_found(bug, sign) -> None:
         runs = (repeats.simulator().vary(seed, "") for seed in range(SEEDS_MAX))
         run = next(run for run in runs if run.violation and sign in run.violation.text)
     assert repeats.simulator().vary(run.seed, "").violation is None
+
+
+def test_the_payment_of_a_lost_replacement_is_found() -> None:
+    """The lost run's `charge` never arrives, so its key does not protect the repeat."""
+    run = run_case(PAYS_WITH_A_REPLACEMENT)
+    assert run.violation is None
+    assert run.reached.situations[Situation.SECOND_PAYMENT_FOUND]
+    with patch.object(lost_payments, "_has_sent", lambda *_: True):
+        assert "pays for" in run_case(PAYS_WITH_A_REPLACEMENT).violation.text
+
+
+def test_an_order_knows_the_replacements_that_it_has_sent() -> None:
+    """The cluster that is about to be lost still has its whole log."""
+    found = []
+
+    def look_up(disaster, _run):
+        sent = [one.call.reference for one in disaster._requests if ".r" in one.call.step]
+        found.extend(lost_payments.orders_of_payments(SimulatedPlace(disaster._lost.stores), sent))
+
+    with patch.object(restore.BackupAndRestore, "restore", look_up):
+        run_case(PAYS_WITH_A_REPLACEMENT)
+    assert found
+    assert all(one.transaction and not one.is_unknown for one in found)
+
+
+def test_advice_to_refund_the_repeats_own_payment_is_found() -> None:
+    def all_unknown(place, references):
+        return [
+            replace(one, is_unknown=True)
+            for one in lost_payments.orders_of_payments(place, references)
+        ]
+
+    with patch.object(immediate_charges, "orders_of_payments", all_unknown):
+        assert "advises a refund" in run_case(PAYS_WITH_A_REPLACEMENT).violation.text
 
 
 def test_a_receipt_that_is_named_after_its_input_is_found() -> None:

@@ -129,6 +129,7 @@ class Situation(StrEnum):
     KEY_RECOGNIZED = "a call that repeats its key from before a restore"
     REPEAT_RECOGNIZED = "a lost order that another process repeats under the same keys"
     UNPAID_FOUND = "such an order that commits unpaid, and that `raytx reconcile` finds"
+    SECOND_PAYMENT_FOUND = "such an order whose lost run paid with a replacement, found likewise"
 
 
 def described(reached: Reached) -> str:

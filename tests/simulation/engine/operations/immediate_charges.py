@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raytx.admin.data.refunded_orders import refunded_orders
+from raytx.admin.data.lost_payments import orders_of_payments
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
@@ -59,16 +59,30 @@ class ImmediateCharges:
     def _check_unpaid(self, commit: ProviderRequest) -> None:
         """An operator who looks up the refunds of the lost window must find this order."""
         cluster = self._cluster
-        found = refunded_orders(SimulatedPlace(cluster.stores), sorted(self._refunded_before))
-        if any(one.is_unpaid and one.transaction == commit.call.transaction for one in found):
+        found = orders_of_payments(SimulatedPlace(cluster.stores), sorted(self._refunded_before))
+        if any(one.is_relied_on and one.transaction == commit.call.transaction for one in found):
             cluster.reach(Situation.UNPAID_FOUND)
         else:
             text = f"after a restore, {commit.work} commits unpaid, and `raytx reconcile` misses it"
             cluster.violation(Guarantee.ATOMIC, text)
 
     def _check_charges(self) -> None:
-        before = {work for key, work in self._served.items() if key in self._served_before}
-        for reference, work in sorted(self._served.items()):
-            if reference not in self._served_before and work in before:
+        """Only a lost replacement may pay twice, and the operator must find that payment."""
+        cluster = self._cluster
+        lost = self._served.keys() & self._served_before
+        repeated = sorted(self._served.keys() - lost)
+        if not repeated:
+            return
+        found = orders_of_payments(SimulatedPlace(cluster.stores), sorted(self._served))
+        unknown = {one.reference for one in found if one.is_unknown}
+        for reference in repeated:
+            work = self._served[reference]
+            earlier = {one for one in lost if self._served[one] == work}
+            if reference in unknown:
+                text = f"`raytx reconcile` advises a refund of the repeat's own payment for {work}"
+                cluster.violation(Guarantee.ATOMIC, text)
+            elif earlier - unknown:
                 text = f"after a restore, a repeat from another process pays for {work} twice"
-                self._cluster.violation(Guarantee.EXACTLY_ONCE, text)
+                cluster.violation(Guarantee.EXACTLY_ONCE, text)
+            elif earlier:
+                cluster.reach(Situation.SECOND_PAYMENT_FOUND)

@@ -1,7 +1,9 @@
-"""Finds the orders whose payments a provider has refunded in a lost window.
+"""Compares a provider's payments and refunds of a lost window with the orders in the log.
 
 A lost order that is submitted again has the idempotency keys of its lost run. If that run was
-refunded, the provider replays its first answer, and the order can commit without being paid.
+refunded, the provider replays its first answer, and the order can commit without being paid. If
+that run paid with a replacement, such as `charge.r1`, the repeat begins again with `charge`, which
+the provider may never have received. Only the provider has a record of either case.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,12 +17,13 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.ids import ID_LENGTH, is_id
 from raytx.orchestrator.wire.records import Decision, StoredTransaction
+from raytx.orchestrator.wire.replacements import plain_name, unused_name
 
 # A Begun record can be a megabyte.
 _PAGE_ROWS: Final = 200
 
 
-class RefundedOrder(msgspec.Struct, frozen=True):
+class PaymentOrder(msgspec.Struct, frozen=True):
     """The order that has a reference. `transaction` is None if the log has no such order yet."""
 
     reference: str
@@ -28,15 +31,17 @@ class RefundedOrder(msgspec.Struct, frozen=True):
     key: str = ""
     saga: str = ""
     state: str = ""
-    # Whether the order has committed the refunded step, or may still do so.
-    is_unpaid: bool = False
+    # Whether the order has committed the step, or may still do so.
+    is_relied_on: bool = False
+    # Whether the step is a replacement that only a lost run has sent.
+    is_unknown: bool = False
 
 
-def refunded_orders(place: Place, references: Sequence[str]) -> list[RefundedOrder]:
+def orders_of_payments(place: Place, references: Sequence[str]) -> list[PaymentOrder]:
     """Look up each `call.reference` or idempotency key. This reads every order of the log once."""
     for reference in references:
         if not is_id(reference[:ID_LENGTH]):
-            message = f"--refunded: {reference!r} is no call.reference or idempotency key"
+            message = f"{reference!r} is no call.reference or idempotency key"
             raise invalid_input(message)
     with open_log(place) as log:
         orders = dict(_orders_of(log, {reference[:ID_LENGTH] for reference in references}))
@@ -49,13 +54,19 @@ def _orders_of(log: LogReader, identities: set[str]) -> Iterator[tuple[str, Stor
             yield begun.identity, stored
 
 
-def _described(reference: str, stored: StoredTransaction | None) -> RefundedOrder:
+def _described(reference: str, stored: StoredTransaction | None) -> PaymentOrder:
     if stored is None:
-        return RefundedOrder(reference)
+        return PaymentOrder(reference)
     begun = stored.begun
-    is_unpaid = _may_commit(stored, step=reference[ID_LENGTH + 1 :])
-    return RefundedOrder(
-        reference, begun.transaction, begun.key, begun.saga, stored.state.name, is_unpaid
+    step = reference[ID_LENGTH + 1 :]
+    return PaymentOrder(
+        reference,
+        begun.transaction,
+        begun.key,
+        begun.saga,
+        stored.state.name,
+        is_relied_on=_may_commit(stored, step),
+        is_unknown=plain_name(step) != step and not _has_sent(stored, step),
     )
 
 
@@ -68,4 +79,16 @@ def _may_commit(stored: StoredTransaction, step: str) -> bool:
         return False
     if not step or decided.commits is None:
         return True
-    return any(f"{step}-".startswith(f"{name}-") for name in decided.commits)
+    return _is_among(step, decided.commits)
+
+
+def _has_sent(stored: StoredTransaction, replacement: str) -> bool:
+    if stored.flow is not None:
+        sent = [step.name for stage in stored.flow.stages for step in stage.steps]
+        return _is_among(replacement, sent)
+    abandoned = [name for stage in stored.replacements for name in stage.abandoned]
+    return _is_among(replacement, [*abandoned, unused_name(plain_name(replacement), abandoned)])
+
+
+def _is_among(step: str, names: Sequence[str]) -> bool:
+    return any(f"{step}-".startswith(f"{name}-") for name in names)
