@@ -3,7 +3,8 @@
 A lost order that is submitted again has the idempotency keys of its lost run. If that run was
 refunded, the provider replays its first answer, and the order can commit without being paid. If
 that run paid with a replacement, such as `charge.r1`, the repeat begins again with `charge`, which
-the provider may never have received. Only the provider has a record of either case.
+the provider may never have received. The repeat may also abort before it pays. Only the provider
+has a record of these cases.
 """
 
 from collections.abc import Iterator, Sequence
@@ -17,7 +18,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.ids import ID_LENGTH, is_id
 from raytx.orchestrator.wire.records import Decision, StoredTransaction
-from raytx.orchestrator.wire.replacements import plain_name, unused_name
+from raytx.orchestrator.wire.replacements import plain_name
 
 # A Begun record can be a megabyte.
 _PAGE_ROWS: Final = 200
@@ -33,8 +34,13 @@ class PaymentOrder(msgspec.Struct, frozen=True):
     state: str = ""
     # Whether the order has committed the step, or may still do so.
     is_relied_on: bool = False
-    # Whether the step is a replacement that only a lost run has sent.
-    is_unknown: bool = False
+    # Whether an operator has resolved the order, and may have entered it by hand.
+    is_resolved: bool = False
+
+    @property
+    def is_surplus(self) -> bool:
+        """Whether the order has ended without the payment, so that the customer is owed it."""
+        return self.transaction is not None and not (self.is_relied_on or self.is_resolved)
 
 
 def orders_of_payments(place: Place, references: Sequence[str]) -> list[PaymentOrder]:
@@ -66,7 +72,7 @@ def _described(reference: str, stored: StoredTransaction | None) -> PaymentOrder
         begun.saga,
         stored.state.name,
         is_relied_on=_may_commit(stored, step),
-        is_unknown=plain_name(step) != step and not _has_sent(stored, step),
+        is_resolved=stored.decided is not None and stored.decided.is_resolved,
     )
 
 
@@ -78,17 +84,7 @@ def _may_commit(stored: StoredTransaction, step: str) -> bool:
     if decided.decision is Decision.ABORT:
         return False
     if not step or decided.commits is None:
-        return True
-    return _is_among(step, decided.commits)
-
-
-def _has_sent(stored: StoredTransaction, replacement: str) -> bool:
-    if stored.flow is not None:
-        sent = [step.name for stage in stored.flow.stages for step in stage.steps]
-        return _is_among(replacement, sent)
-    abandoned = [name for stage in stored.replacements for name in stage.abandoned]
-    return _is_among(replacement, [*abandoned, unused_name(plain_name(replacement), abandoned)])
-
-
-def _is_among(step: str, names: Sequence[str]) -> bool:
-    return any(f"{step}-".startswith(f"{name}-") for name in names)
+        # A saga lists its commits if it has replaced a step.
+        return plain_name(step) == step
+    performs = [one.name for one in decided.flow.performs] if decided.flow else []
+    return any(f"{step}-".startswith(f"{name}-") for name in [*decided.commits, *performs])

@@ -280,16 +280,17 @@ def test_reconcile_finds_the_repeat_of_a_refunded_order(data):
 
 
 def test_reconcile_finds_a_payment_that_only_the_lost_run_has_made(data):
-    run(data, "o1")
-    (own,) = cards.charged
-    assert "under the same key" in " ".join(
-        raytx("reconcile", "--charged", own, "--data", data).split()
-    )
-    charges = "--charged", f"{own}-prepare", "--charged", f"{own}.r1-prepare"
-    found = json.loads(raytx("reconcile", *charges, "--json", "--data", data, exit_code=1))
-    assert [(one["key"], one["is_unknown"]) for one in found["charged"]] == [
-        ("o1", False),
-        ("o1", True),
-    ]
-    text = raytx("reconcile", *charges, "--data", data, exit_code=1)
-    assert "does not know this payment: refund it" in " ".join(text.split())
+    def advice(reference, exit_code):
+        text = raytx("reconcile", "--charged", reference, "--data", data, exit_code=exit_code)
+        return " ".join(text.split())
+
+    run(data, "committed")
+    cards.is_regretted = True
+    run(data, "aborted")
+    committed, aborted = cards.charged
+    assert "is COMMITTED, and relies on this payment" in advice(f"{committed}-prepare", 0)
+    # The lost run has paid with a replacement, or at a step that the repeat has not reached.
+    for reference in f"{committed}.r1-prepare", f"{committed}.2", aborted:
+        assert "without this payment: refund it" in advice(reference, 1)
+    found = json.loads(raytx("reconcile", "--charged", committed, "--json", "--data", data))
+    assert [(one["key"], one["is_relied_on"]) for one in found["charged"]] == [("committed", True)]

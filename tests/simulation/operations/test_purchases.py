@@ -4,7 +4,6 @@ from functools import partial
 from unittest.mock import patch
 
 import pytest
-from msgspec.structs import replace
 
 from raytx.admin.data import lost_payments
 from raytx.orchestrator.core.policy import loss_rules, lost_requests
@@ -12,6 +11,7 @@ from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.core.recovery.lost_commits import LostCommits
 from raytx.orchestrator.core.recovery.recovery import Repeats
 from raytx.orchestrator.definitions.definition import encode_plain
+from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options
 from simulation import repeats
@@ -144,32 +144,27 @@ def test_the_payment_of_a_lost_replacement_is_found() -> None:
     run = run_case(PAYS_WITH_A_REPLACEMENT)
     assert run.violation is None
     assert run.reached.situations[Situation.SECOND_PAYMENT_FOUND]
-    with patch.object(lost_payments, "_has_sent", lambda *_: True):
+    with patch.object(lost_payments, "_may_commit", lambda *_: True):
         assert "pays for" in run_case(PAYS_WITH_A_REPLACEMENT).violation.text
 
 
-def test_an_order_knows_the_replacements_that_it_has_sent() -> None:
+def test_an_order_relies_on_the_replacement_that_it_has_committed() -> None:
     """The cluster that is about to be lost still has its whole log."""
     found = []
 
     def look_up(disaster, _run):
-        sent = [one.call.reference for one in disaster._requests if ".r" in one.call.step]
-        found.extend(lost_payments.orders_of_payments(SimulatedPlace(disaster._lost.stores), sent))
+        calls = [one.call for one in disaster._requests if one.kind is Kind.COMMIT]
+        paid = [call.reference for call in calls if ".r" in call.step]
+        found.extend(lost_payments.orders_of_payments(SimulatedPlace(disaster._lost.stores), paid))
 
     with patch.object(restore.BackupAndRestore, "restore", look_up):
         run_case(PAYS_WITH_A_REPLACEMENT)
     assert found
-    assert all(one.transaction and not one.is_unknown for one in found)
+    assert all(one.is_relied_on for one in found)
 
 
 def test_advice_to_refund_the_repeats_own_payment_is_found() -> None:
-    def all_unknown(place, references):
-        return [
-            replace(one, is_unknown=True)
-            for one in lost_payments.orders_of_payments(place, references)
-        ]
-
-    with patch.object(immediate_charges, "orders_of_payments", all_unknown):
+    with patch.object(lost_payments.PaymentOrder, "is_surplus", True):
         assert "advises a refund" in run_case(PAYS_WITH_A_REPLACEMENT).violation.text
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from raytx.admin.data.lost_payments import orders_of_payments
 from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.replacements import plain_name
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from simulation.engine.observers.situations import Situation
@@ -74,14 +75,14 @@ class ImmediateCharges:
         if not repeated:
             return
         found = orders_of_payments(SimulatedPlace(cluster.stores), sorted(self._served))
-        unknown = {one.reference for one in found if one.is_unknown}
+        surplus = {one.reference for one in found if one.is_surplus}
         for reference in repeated:
             work = self._served[reference]
             earlier = {one for one in lost if self._served[one] == work}
-            if reference in unknown:
+            if reference in surplus:
                 text = f"`raytx reconcile` advises a refund of the repeat's own payment for {work}"
                 cluster.violation(Guarantee.ATOMIC, text)
-            elif earlier - unknown:
+            elif any(one not in surplus or plain_name(one) == one for one in earlier):
                 text = f"after a restore, a repeat from another process pays for {work} twice"
                 cluster.violation(Guarantee.EXACTLY_ONCE, text)
             elif earlier:
