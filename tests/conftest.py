@@ -24,6 +24,7 @@ from distribution import (  # noqa: F401 - hooks
 )
 from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
+from raytx.client import copies
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from simulation import engine  # noqa: F401 - turns on raytx's own checks
@@ -99,6 +100,14 @@ def event_log_turned_off() -> Generator[None]:
     """Actors and commands configure logging for their whole process, so undo it after each test."""
     yield
     configure_logging("test", None, LogLevel.OFF)
+
+
+@pytest.fixture(autouse=True)
+def connections_of_copies_closed() -> Generator[None]:
+    """A pickled client's connection lasts as long as its process, and would log in later tests."""
+    yield
+    while copies._SHARED.clients:
+        copies._SHARED.clients.popitem()[1].close()
 
 
 @pytest.fixture

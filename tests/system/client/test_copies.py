@@ -23,13 +23,6 @@ def copy_of(value):
     return pickle.loads(pickle.dumps(value))
 
 
-@pytest.fixture(autouse=True)
-def _own_connections():
-    yield
-    while copies._SHARED.clients:
-        copies._SHARED.clients.popitem()[1].close()
-
-
 def test_copies_share_a_connection_and_survive_their_blocks(host):
     first = copy_of(host)
     second = copy_of(copy_of(host))

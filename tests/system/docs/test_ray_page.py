@@ -10,7 +10,6 @@ import pytest
 
 from manual import EXAMPLES
 from raytx import connect
-from raytx.client import copies
 
 
 def defined_in(example, name):
@@ -39,4 +38,3 @@ def test_a_second_run_of_each_example_starts_nothing(tmp_path):
             assert mapper(batch, copy)["committed"] == [True, True]
             assert asyncio.run(replica(copy)(request))["committed"]
         assert len(client.transactions().answer()) == 4
-        copies._SHARED.clients.pop(copy._origin).close()
