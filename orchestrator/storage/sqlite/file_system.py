@@ -97,8 +97,12 @@ def danger_of(kind: str) -> str:
 def file_system_of(path: Path) -> str:
     """Return the file system type of a path, which need not exist; "" if unknown."""
     place = Path(os.path.realpath(path))
+    try:
+        mounts = psutil.disk_partitions(all=True)
+    except OSError:  # a sandbox may hide /proc
+        return ""
     # A later mount hides an earlier one at the same mount point.
-    kinds = {mount.mountpoint: mount.fstype for mount in psutil.disk_partitions(all=True)}
+    kinds = {mount.mountpoint: mount.fstype for mount in mounts}
     return next((kinds[str(one)] for one in (place, *place.parents) if str(one) in kinds), "")
 
 
