@@ -134,6 +134,8 @@ def answer(reader, method: str, arguments: tuple) -> object:
         return len(found), list(found.items()), [found.get(key) for key in ("no", *found)]
     if method == "load":
         return sorted(found, key=id_of)
+    if method == "begun":
+        return {begun.transaction: begun for begun in found}
     return list(found) if isinstance(found, Iterator) else found
 
 
@@ -186,6 +188,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
         "history": [*zip(ids)],
         "by_key": [*zip(keys)],
         "spent": [*zip([*keys, *model.spent])],
+        "spent_keys": [([],), ([*keys, *model.spent],)],
         "all_begun": [(3,)],
         "load": [(keys, ids), ([], [])],
         "acts": [(), ("",), (None, 2), (None, -1), *zip(ids)],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import shutil
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -289,7 +290,11 @@ def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
 
 
 @pytest.mark.slow
-def test_a_paused_start_answers_questions_and_continues_nothing(billing: Billing) -> None:
+def test_a_paused_start_answers_questions_and_continues_nothing(
+    billing: Billing, monkeypatch
+) -> None:
+    # The failed call is over a day old when it is repeated.
+    monkeypatch.setattr(billing_app.Mail, "keys_kept_ms", timedelta(days=2))
     billing_app.broken.add("mail")
     with billing.start(scheduled) as client:
         client.submit("fee", ANN, key="paid").outcome(WAIT_S)

@@ -17,6 +17,7 @@ import psycopg
 import pytest
 from psycopg.rows import dict_row
 
+from manual import ROOT
 from polling import WAIT_S
 from postgres_storage.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
 from postgres_storage.scripted_sql_service import (
@@ -430,7 +431,7 @@ def test_the_public_names_can_be_imported_without_psycopg():
 
 def test_an_app_with_database_services_can_be_imported_without_psycopg():
     script = "import sys; sys.modules['psycopg'] = None; import chaos.modes.databases_app"
-    subprocess.run([sys.executable, "-c", script], check=True)
+    subprocess.run([sys.executable, "-c", script], cwd=ROOT / "tests", check=True)
 
 
 def test_the_message_of_a_syntax_error_does_not_reveal_values(owner, events):

@@ -108,7 +108,7 @@ class Compared(Workload):
         self.books_of = books_of
         self.found = Comparison()
 
-    def _raytx_watch(self, cluster):
+    def watch(self, cluster):
         BOOKS.clear()
         cluster.final_checks.append(lambda: self._compare(cluster))
 

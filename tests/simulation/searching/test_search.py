@@ -22,6 +22,7 @@ from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.rpc import batching
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule, search
+from raytx.testing.simulation.clusters.app_errors import Breach
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, run_cases, run_searches
@@ -46,7 +47,7 @@ def made_up(seed: int, variation: str, violation: tuple[str, str] | None = None)
         aborted=0,
         worked=True,
         trace=trace,
-        violation=violation,
+        violation=violation and Breach(*violation),
         moments=moments,
     )
 
