@@ -8,7 +8,7 @@ from psycopg import Connection
 from databases.errands import Courier, Depot, Errand, errands_app, report_of
 from raytx import App, Flow, Tx
 from raytx.testing.simulation.databases import rival_examples
-from raytx.testing.simulation.sweeps import crash_sweep, crowd_runs, last_ones, sampled_sweep
+from raytx.testing.simulation.sweeps import crash_sweep, crowd_runs, faultless_runs, last_ones
 
 SCHEMA = """
 CREATE TABLE stock (sku int PRIMARY KEY, count int NOT NULL CHECK (count > -99), version int);
@@ -203,7 +203,7 @@ def checked_purchase(lock="", *, has_id):
 
 @pytest.mark.parametrize("has_id", [False, True])
 def test_two_orders_race_for_the_last_one(tested, monkeypatch, has_id):
-    monkeypatch.setattr(sampled_sweep, "first_crowds", lambda *_: ())
+    monkeypatch.setattr(faultless_runs, "first_crowds", lambda *_: ())
     app = errands_app(buy=checked_purchase(has_id=has_id), invariants=[is_not_oversold])
     (found,) = tested(app, examples=6, **SWEEP)["violations"]
     assert "at once" in found.splitlines()[1]
@@ -218,7 +218,7 @@ def test_a_voucher_that_runs_out_first_does_not_hide_the_race(tested, monkeypatc
         voucher = [("run", f"SELECT {number}"), ("run", check), ("run", TAKE)]
         return checked_purchase(has_id=has_id)(number) + (voucher if number < 5 else [])
 
-    monkeypatch.setattr(sampled_sweep, "first_crowds", lambda *_: ())
+    monkeypatch.setattr(faultless_runs, "first_crowds", lambda *_: ())
     app = errands_app(buy=buy, invariants=[is_not_oversold])
     (found,) = tested(app, examples=10, **SWEEP)["violations"]
     assert "at once" in found.splitlines()[1]

@@ -35,7 +35,8 @@ INTERNAL = {
     "raytx.Waiting": {"encoded"},
     "raytx.Outcome": {"encoded", "encoded_value", "value_type"},
     "raytx.Context": set(),
-    "raytx.Call": set(),
+    # `request_key` and `sagas` only raise an error that names their successors.
+    "raytx.Call": {"request_key"},
     "raytx.RetryPolicy": {"delay_ms", "postponed_ms", "exhausted"},
     "raytx.Operator": set(),
     "raytx.Saga": {
@@ -50,7 +51,14 @@ INTERNAL = {
         "sample",
     },
     "raytx.Step": {"build", "renamed"},
-    "raytx.App": {"opening_inputs", "flow_named", "serializable", "databases", "web_services"},
+    "raytx.App": {
+        "opening_inputs",
+        "flow_named",
+        "serializable",
+        "databases",
+        "web_services",
+        "sagas",
+    },
     "raytx.Tx": set(),
     "raytx.Event": {"encode", "read"},
     # These have a section under `FinalState`.
