@@ -93,6 +93,8 @@ class ImpatientCustomers:
     def __init__(self, site):
         self.ended = []
         self.transfers = []
+        # The orders that were submitted again after a failover had lost their outcome.
+        self.lost = set()
         self._site = site
         self._numbers = count()
         self._stop = threading.Event()
@@ -181,7 +183,7 @@ class RunbookOperator:
 
     def _advice(self, work, captured):
         is_served = work["key"] in captured
-        kind = "surviving order" if work["provider_key"] else "repeat"
+        kind = "repeat" if work["key"] in self._customers.lost else "other order"
         if work["saga"] == "by_transfer":
             kind = "order with a lost event"
         if work["transaction"] not in self._counted:
@@ -219,6 +221,7 @@ def lose_seconds(site, customers):
     customers.transfer(order)
     customers.await_orders(2 * CUSTOMERS)
     lost = customers.ended[-1]
+    customers.lost.add(lost)
     site.fail_over()
     await_service(site)
     assert not customers.repeat(lost)

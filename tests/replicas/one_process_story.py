@@ -1,7 +1,7 @@
 """Two replicas of `raytx up --in-process` serve gunicorn through faults and rollouts.
 
 Run it by name, with -s to see each pause and each replica's memory. It needs the repository's
-history, because the first replica and half of the web workers run the previous release.
+history, because the first replica and half of the web workers begin with the previous release.
 """
 
 import os
@@ -166,6 +166,11 @@ class WebShop(RolloutShop):
             self._tills.append(till)
             till.deploy(version)
 
+    def upgrade_tills(self):
+        for version, till in zip(self.site.paths, self._tills, strict=True):
+            if version != __version__:
+                till.deploy(__version__)
+
     def buy(self):
         time.sleep(PAUSE_S)
         number = next(self._numbers)
@@ -190,6 +195,8 @@ def shop(postgres_installed, tmp_path, monkeypatch):
 
 
 def take_over_from_the_previous_release(shop):
+    """As the manual says, the clients come first, because they cannot read a newer data format."""
+    shop.upgrade_tills()
     shop.site.add_replica(1)
     assert shop.site.take_active().stop() == 0
     shop.site.add_replica(1)
