@@ -154,11 +154,6 @@ def _overview(summary: Summary, recovery: KillAndRecover) -> Table:
         "transactions, no violations\n[bold green]history ok[/bold green]: "
         "no caller got a wrong outcome",
     }
-    if summary.check.counts["serial_replays"]:
-        rows["checks"] += (
-            "\n[bold green]serializable[/bold green]: running the orders one at a time gives the "
-            "same results, refusals, stock and money"
-        )
     table = Table.grid(Column(style="bold"), Column(), padding=(0, 2))
     for row in rows.items():
         table.add_row(*row)

@@ -81,7 +81,6 @@ class LoadPlan:
     chaos: str | None = None
     watch: bool = False
     serializable: bool = False
-    flow: bool = False
     in_process: bool = False
     first_sample: int = 0
     index: int = 0
@@ -264,7 +263,6 @@ class LoadPlan:
             "history": None if self.history is None else str(self.history),
             "chaos": self.chaos,
             "serializable": self.serializable,
-            "flow": self.flow,
         }
 
 
@@ -323,7 +321,7 @@ def _generated(plan: LoadPlan, run: str) -> Source:
     orders = plan.orders_made
     seed = plan.seed + plan.index
     if plan.workload == APPEND:
-        return Appends(orders=orders, run=run, seed=seed, flow=plan.flow)
+        return Appends(orders=orders, run=run, seed=seed, flow=True)
     if ":" in plan.workload:
         app, _, name = _flow_of(plan.workload, plan.app)
         first = plan.first_sample + plan.index
@@ -334,24 +332,21 @@ def _generated(plan: LoadPlan, run: str) -> Source:
     return ShopWorkload(baskets, orders=orders, run=run, stock_share=plan.stock_share)
 
 
-def app_for(
-    workload: str, data: Path, chosen: str | None, *, serializable: bool = False, flow: bool = False
-) -> str:
+def app_for(workload: str, data: Path, chosen: str | None, *, serializable: bool = False) -> str:
     """Return the import path of the app to use.
 
     The chosen app comes first, then the app that was deployed last, then the workload's app.
-
-    `serializable` and `flow` choose among the example apps.
+    `serializable` chooses the isolated shop.
     """
     place = place_at(data)
     if place.running():
         prefer_deployed_code(place)
-    example = example_app(workload, chosen, serializable=serializable, flow=flow)
+    example = example_app(workload, chosen, serializable=serializable)
     if ":" in workload:
         add_deployed_code(place, workload)
         _, path, _ = _flow_of(workload, chosen or "")
         return path
-    return app_path_at(place, example if serializable or flow else chosen, example)
+    return app_path_at(place, example if serializable else chosen, example)
 
 
 def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:

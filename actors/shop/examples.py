@@ -6,6 +6,8 @@ occurs.
 
 from typing import Any
 
+from raytx.actors.shop.inputs import PlaceOrder
+
 PRICES_MINOR = {"MUG": 450, "TEAPOT": 2_495, "LAMP": 1_999, "CLOCK": 12_900}
 SCARCE = "VASE"
 SCARCE_UNITS = 3
@@ -27,6 +29,17 @@ _ADDRESS = {
 _UNSERVED_ADDRESS = {**_ADDRESS, "country": "Antarctica"}
 
 
+def order_of(quantity: int, sku: str, *, customer: str, order_id: str) -> PlaceOrder:
+    """Make an order at the price in `PRICES_MINOR`, with an example card and address.
+
+    Raises:
+        ValueError: the SKU has no price there, or another argument is invalid.
+    """
+    if sku not in PRICES_MINOR:
+        raise ValueError(f"sku: {sku!r} has no example price; choose from {list(PRICES_MINOR)}")
+    return PlaceOrder(**_order(order_id, customer, [_line(sku, quantity)]))
+
+
 def sample_order(number: int) -> dict[str, Any]:
     """Make an example order of one or two lines; orders share customers and SKUs.
 
@@ -43,14 +56,8 @@ def sample_order(number: int) -> dict[str, Any]:
     if number % 16 == 7:  # noqa: PLR2004
         customer = POOR
         lines = [_line("CLOCK", 1)]
-    return {
-        "order_id": f"order-{number}",
-        "customer": customer,
-        "lines": lines,
-        "amount_minor": _total(lines),
-        "card_token": "tok_sample",
+    return _order(f"order-{number}", customer, lines) | {
         "address": _UNSERVED_ADDRESS if number % 16 == 11 else _ADDRESS,  # noqa: PLR2004
-        "email": f"{customer}@example.com",
         "phone": "+44 20 7946 0958" if number % 3 == 0 else None,
     }
 
@@ -77,6 +84,18 @@ def sample_books(number: int) -> dict[str, Any]:
     }
 
 
+def _order(order_id: str, customer: str, lines: list[dict[str, Any]]) -> dict[str, Any]:
+    return {
+        "order_id": order_id,
+        "customer": customer,
+        "lines": lines,
+        "amount_minor": _total(lines),
+        "card_token": "tok_sample",
+        "address": _ADDRESS,
+        "email": f"{customer}@example.com",
+    }
+
+
 def _line(sku: str, quantity: int) -> dict[str, Any]:
     return {"sku": sku, "quantity": quantity, "unit_price_minor": PRICES_MINOR[sku]}
 
@@ -96,7 +115,7 @@ def _opening_order() -> dict[str, Any]:
     }
 
 
-# The saga names and inputs that create the initial stock and accounts for the examples.
+# The flow names and inputs that create the initial stock and accounts for the examples.
 OPENING = (
     (
         "open_books",

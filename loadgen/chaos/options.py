@@ -9,10 +9,9 @@ from typer import Option
 
 from raytx.loadgen.workloads.apps import MIXED, example_app
 from raytx.orchestrator.definitions.settings import Transport
+from raytx.orchestrator.errors import invalid_input
 
-Serializable = Annotated[
-    bool, Option("--serializable", help="Run the shop on serializable services.")
-]
+Serializable = Annotated[bool, Option("--serializable", help="Run the isolated shop.")]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,9 +69,9 @@ class ChaosOptions:
         Option(help="The shop's orders, list appends, or both as flows."),
     ] = "retail"
     serializable: Serializable = False
-    flow: Annotated[
-        bool, Option("--flow", help="Run the orders as flows, some of which wait for an event.")
-    ] = False
+    flow: Annotated[bool, Option("--flow", help="Make some of the orders wait for an event.")] = (
+        False
+    )
     app: Annotated[
         str | None,
         Option("--app", metavar="MODULE:ATTRIBUTE", help="App to run; default: the workload's."),
@@ -98,7 +97,12 @@ class ChaosOptions:
 
     @property
     def app_path(self) -> str:
-        return example_app(self.workload, self.app, serializable=self.serializable, flow=self.flow)
+        path = example_app(self.workload, self.app, serializable=self.serializable)
+        if not self.flow or self.workload != "retail" or self.serializable:
+            return path
+        if self.app:
+            raise invalid_input("--flow chooses an example app: drop it, or drop --app")
+        return "raytx.loadgen.chaos.mixed_app:reviewed_app"
 
     @property
     def has_flows(self) -> bool:

@@ -7,7 +7,7 @@ from rich.console import Console
 
 from raytx.cli.load import InProcess, KeptData
 from raytx.cli.output import reserve_stdout, result_stream
-from raytx.loadgen.workloads.apps import example_app
+from raytx.loadgen.workloads.apps import SHOP_APP
 
 
 def demo(
@@ -23,7 +23,7 @@ def demo(
         from raytx.loadgen.demo import run_demo  # noqa: PLC0415 - it imports Ray
 
         summary = run_demo(
-            example_app("retail", serializable=True, flow=True),
+            SHOP_APP,
             Console(emoji=False, file=result_stream()),
             data=data,
             seed=seed,

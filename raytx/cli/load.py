@@ -43,7 +43,7 @@ _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 TABLES = "Format of --trace and --arrivals"
 # These options are passed to `LoadPlan` unchanged.
 _UNPARSED = (
-    *("data", "workload", "serializable", "flow", "orders", "concurrency", "processes", "shards"),
+    *("data", "workload", "serializable", "orders", "concurrency", "processes", "shards"),
     *("transport", "seed", "trace", "returns", "skip_bad", "history", "watch", "chaos"),
     "in_process",
 )
@@ -75,9 +75,6 @@ class LoadCommand:
         str, Option(metavar="NAME", help="retail, uniform, hot, append, or your own MODULE:FLOW.")
     ] = "retail"
     serializable: Serializable = False
-    flow: Annotated[bool, Option("--flow", help="Run the orders as a Flow instead of a Saga.")] = (
-        False
-    )
     orders: Annotated[
         int | None,
         Option(min=1, help="Number of orders; default: the whole trace, else 10,000 generated."),
@@ -256,10 +253,10 @@ class LoadCommand:
             trace=self.arrivals,
             table=table,
         )
-        variant = {"serializable": self.serializable, "flow": self.flow}
+        chosen = app_to_run(self.data, self.app)
         return LoadPlan(
             **{name: getattr(self, name) for name in _UNPARSED},
-            app=app_for(self.workload, self.data, app_to_run(self.data, self.app), **variant),
+            app=app_for(self.workload, self.data, chosen, serializable=self.serializable),
             arrivals=schedule,
             warm_up_s=warm_up_s,
             duration_s=None if schedule else self.duration,
