@@ -41,6 +41,7 @@ from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
     CommandBatch,
     Inquiry,
+    Kind,
     QueryBatch,
     QueryReply,
     Reply,
@@ -321,6 +322,10 @@ class DatabaseActor(ServiceActor):
             reply = outcome.reply
             assert reply is not None
             self._meter.answers[reply.kind][reply.status] += 1
+            command = outcome.work.command
+            is_undone = reply.kind is Kind.ROLLBACK and reply.status is Status.ACK
+            if is_undone and command.direct and self._traffic is not None:
+                self._traffic.note_undone([command])
             if reply.status is Status.VIOLATION:
                 self._log_reply("violation", "ERROR", reply, reply.kind.name)
             elif debug_enabled():

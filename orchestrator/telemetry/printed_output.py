@@ -13,6 +13,7 @@ from pathlib import Path
 
 from raytx.lending import patches
 from raytx.orchestrator.telemetry.event_log import FILE_BYTES_MAX, drop_old_files, relay_printed
+from raytx.orchestrator.telemetry.log_rotation import append_bounded
 
 # Ray prints these in a worker to label the output for its own log monitor.
 RAY_MARKERS = (":actor_name:", ":job_id:", ":task_name:")
@@ -55,9 +56,5 @@ def _write_copies(
     if text and not hasattr(text, "record") and not text.startswith(RAY_MARKERS):
         if relay is not None:
             relay.write(text)
-        # A full disk must not fail the handler. No lock is taken, as a handler can be interrupted.
-        with suppress(OSError), open(path, "ab", 0, opener=partial(os.open, mode=0o600)) as file:
-            file.write(text.encode(errors="backslashreplace"))
-            if file.tell() > FILE_BYTES_MAX:
-                path.replace(path.with_suffix(".1.out"))
+        append_bounded(path, text.encode(errors="backslashreplace"), FILE_BYTES_MAX)
     return count

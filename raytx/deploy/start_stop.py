@@ -17,7 +17,6 @@ from raytx.deploy.processes import guardian
 from raytx.deploy.processes.child_process import Child, python_path, read_result, start_child
 from raytx.deploy.processes.foreground import Foreground
 from raytx.deploy.processes.leftovers import clean_up, may_be_of_original, may_have_left_actors
-from raytx.deploy.processes.log_rotation import supervisor_log
 from raytx.deploy.processes.ray_environment import supervisor_environment
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import KILL_S_MAX, STOP_S_MAX, poll, refuse_other_container
@@ -36,6 +35,7 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place, directory_
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_alive, is_local
 from raytx.orchestrator.storage.system import require_ray_support
 from raytx.orchestrator.telemetry.event_log import OUTPUT_SOCKET
+from raytx.orchestrator.telemetry.log_rotation import supervisor_log
 
 USERS_S_MAX = 2.0
 _TAIL_LINES = 5

@@ -12,7 +12,10 @@ from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import context_maker
-from raytx.orchestrator.wire.messages import Command, Reply
+from raytx.orchestrator.wire.messages import Command, Kind, Reply
+from raytx.orchestrator.wire.step_names import is_pivot
+
+_ROLLBACK = Kind.ROLLBACK
 
 
 class ServiceBatch:
@@ -20,13 +23,15 @@ class ServiceBatch:
 
     `waiting` maps a step to the message that is waiting for the step's external call. `locks` has
     an entry for each step whose lock row has changed. The entry is the step's lock row from before
-    the batch. `stored_locks` has the lock rows to write, or None for one to delete.
+    the batch. `stored_locks` has the lock rows to write, or None for one to delete. `undone` has
+    the rollbacks that have found something to undo.
     """
 
     def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
         self.loaded = store.load(keys)
         self.changed: dict[Key, Row] = {}
         self.waiting: dict[Key, Work] = {}
+        self.undone: list[Command] = []
         self.locks: Mapping[Key, LockRow | None] = {}
         self.stored_locks: dict[Key, LockRow | None] = {}
         self.state = BatchState(
@@ -52,5 +57,13 @@ class ServiceBatch:
         return ledger.vote(command, row)
 
     def acknowledge(self, command: Command, row: Row) -> Reply:
-        self.changed[row.transaction, row.step] = row
+        key = (row.transaction, row.step)
+        if command.kind is _ROLLBACK and self._has_effect(key):
+            self.undone.append(command)
+        self.changed[key] = row
         return ledger.ack(command, row)
+
+    def _has_effect(self, key: Key) -> bool:
+        """Whether a rollback undoes anything. Without a row, it only leaves a tombstone."""
+        row = self.changed.get(key) or self.loaded.get(key)
+        return row is not None and not is_pivot(row.operation)

@@ -51,6 +51,7 @@ from raytx.orchestrator.storage.system import keep_read_lock
 from raytx.orchestrator.storage.tables import Tables
 from raytx.orchestrator.storage.writer_thread import QUICK_JOBS, QUICK_S, Job, Writer
 from raytx.orchestrator.telemetry.event_log import ActorEvents, send_events_to
+from raytx.orchestrator.telemetry.traffic_log import TrafficLog, open_traffic_log
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -141,8 +142,9 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
 
         self._around.loop.call_soon(deliver, context=self.context.copy())
 
-    def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
+    def configure_logging(self, role: str, data: str, level: LogLevel) -> TrafficLog | None:
         """Leave the program's logging as it is. The actor's context names the event sink."""
+        return open_traffic_log(role, place_at(data).path / "logs", level)
 
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
         self.writers.append(ActorWriter(name, failed, self))

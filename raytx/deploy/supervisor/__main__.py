@@ -39,7 +39,6 @@ from raytx.deploy.launch import Supervision
 from raytx.deploy.processes.child_process import Reporter
 from raytx.deploy.processes.foreground import die_with_parent
 from raytx.deploy.processes.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
-from raytx.deploy.processes.log_rotation import rotate_if_full, supervisor_log
 from raytx.deploy.processes.ray_logs import limit_logs, session_of
 from raytx.deploy.record import log_serving
 from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
@@ -58,6 +57,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
 from raytx.orchestrator.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
 from raytx.orchestrator.telemetry.event_log import SUPERVISOR, configure_logging, log_event
+from raytx.orchestrator.telemetry.log_rotation import rotate_if_full, supervisor_log
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 if TYPE_CHECKING:

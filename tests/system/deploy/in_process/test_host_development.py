@@ -37,10 +37,12 @@ def test_print_and_logging_reach_the_program(
 
     hooks[where] = write_everywhere
     with connect(tmp_path, app=app, in_process=True) as client:
-        book(client, "R1")
+        transaction = book(client, "R1").transaction
     logger.remove(sink)
     assert capsys.readouterr().out == "printed\n"
-    assert caplog.messages == ["logged"]
+    service = {"book": "rooms", "draft": "mail"}.get(where)
+    step = f" transaction={transaction} service={service} step={where}" if service else ""
+    assert caplog.messages == [f"logged{step}"]
     assert lines == ["loguru\n"]
 
 

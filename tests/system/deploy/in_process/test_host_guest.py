@@ -167,7 +167,7 @@ def test_logging_that_raises_harms_no_transaction(
             called.set()
             assert handle.outcome(WAIT_S).value == "R2"
             assert book(client, "R3").value == "R3"
-    assert "flow_failed" in next((tmp_path / "logs").iterdir()).read_text()
+    assert "flow_failed" in next(tmp_path.glob("logs/in-process-*")).read_text()
 
 
 def test_a_flows_log_lines_have_its_id_and_no_secrets(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ def test_a_flows_log_lines_have_its_id_and_no_secrets(tmp_path: Path) -> None:
     with connect(tmp_path, app=paying, in_process=True) as client:
         transaction = book(client, "tok_4242").transaction
     logger.remove(sink)
-    events = map(json.loads, next((tmp_path / "logs").iterdir()).read_text().splitlines())
+    events = map(json.loads, next(tmp_path.glob("logs/in-process-*")).read_text().splitlines())
     (event,) = (one for one in events if one["event"] == "log")
     assert event["message"] == "charging [redacted]"
     assert event["transaction"] == transaction
