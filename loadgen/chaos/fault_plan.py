@@ -15,7 +15,7 @@ class FaultKind(StrEnum):
 
     # SIGKILL of one actor.
     KILL = "kill"
-    # ray.kill(no_restart=False) of one actor.
+    # A plain ray.kill of one actor.
     RAY_KILL = "ray-kill"
     # SIGSTOP of one actor, later SIGCONT.
     STOP = "stop"

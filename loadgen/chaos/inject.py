@@ -17,7 +17,6 @@ from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.processes import ProcessId, wait_for_exit
 
 SUCCESSOR_S_MAX = 20.0
@@ -175,14 +174,13 @@ class FaultInjector:
 
 
 def ray_kill(deployment: Deployment, actor: str) -> int:
-    """Kill an actor so that Ray restarts it; return the monotonic time in ns, or 0 on failure."""
+    """Kill an actor for good; return the monotonic time in ns, or 0 on failure."""
     import ray  # noqa: PLC0415 - a load without chaos needs no Ray
 
-    name = actor if actor == "log" or actor.startswith("shard-") else service_actor(actor)
     try:
-        handle = deployment.actor(name)
+        handle = deployment.actor(actor)
         at_ns = time.monotonic_ns()
-        ray.kill(handle, no_restart=False)
+        ray.kill(handle)
     except Exception:  # noqa: BLE001 - whatever Ray raises, this process keeps placing orders
         return 0
     return at_ns

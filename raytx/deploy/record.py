@@ -12,7 +12,13 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
+from raytx.orchestrator.errors import (
+    IndefiniteError,
+    RaytxError,
+    config_error,
+    invalid_input,
+    unreachable_error,
+)
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
 from raytx.orchestrator.storage.owner_lock import DEV_LOCK, is_in_development
@@ -178,6 +184,20 @@ def actor_names(record: DeploymentRecord) -> list[str]:
         for actor in (service_actor(name), *worker_actors(name, record.workers.get(name, 1)))
     ]
     return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
+
+
+def actor_named(record: DeploymentRecord, name: str) -> str:
+    """Complete an actor's name, which may lack `service-`, or raise E_INVALID_INPUT."""
+    names = actor_names(record)
+    for meant in (name, service_actor(name)):
+        if meant in names:
+            return meant
+    # A service may be called "log", and then needs its prefix.
+    short = (
+        full if full == service_actor(LOG_ACTOR) else full.removeprefix("service-")
+        for full in names
+    )
+    raise invalid_input(f"name: there is no actor {name!r}; there are {', '.join(short)}", "name")
 
 
 def marked(record: DeploymentRecord, mark: Callable[[str], str]) -> DeploymentRecord:

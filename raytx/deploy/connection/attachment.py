@@ -36,6 +36,7 @@ from raytx.deploy.record import (
     STOP_S_MAX,
     RecordWatch,
     RunMode,
+    actor_named,
     actor_names,
     describe_other_container,
     poll,
@@ -74,6 +75,8 @@ END_S_MAX = 40.0
 ATTEMPTS_MAX = 5
 # A start that takes longer than this shows its stages on a terminal.
 QUIET_S = 8.0
+# How long `Deployment.actor` waits for the replacement of an actor that was killed.
+REPLACED_S_MAX = 15.0
 # The extra time allowed for the gateway's answer, beyond the timeout for the slowest actor.
 _ANSWER_S = 1.0
 
@@ -114,7 +117,8 @@ class Deployment:
         self.owned = owned
         self.place = place
         self.used = used or owned
-        self._joined = False
+        # The address of the Ray cluster that `actor` has joined, or "".
+        self._joined = ""
         self.input_shapes: dict[str, Shape] | None = None
         self.wait_reason = WaitReason()
         adopt_decimals(record, app, self.app_path)
@@ -180,23 +184,30 @@ class Deployment:
         return actor_names(self.record)
 
     def actor(self, name: str) -> Any:
-        """Return an actor's Ray handle, joining the deployment's cluster if necessary.
-
-        Raises:
-            DefiniteError: E_CONFIG: this process is connected to another Ray cluster.
-            IndefiniteError: E_UNREACHABLE: the actor is not running.
-        """
-        if self.record.is_without_ray:
-            raise config_error(f"the deployment on {self.place.data} runs without Ray actors")
-        if self.record.has_replicas and not is_local(self.record.owner):
-            raise config_error(f"only programs on {self.record.host} can join that instance's Ray")
+        """Return an actor's Ray handle; see `Client.actor`."""
+        self._follow_run()
+        record = self.record
+        if record.is_without_ray:
+            raise config_error(
+                f"the deployment on {self.place.data} runs in one process, so it has no Ray "
+                "actors: start it without in_process=True, --in-process or RAYTX_IN_PROCESS"
+            )
+        full_name = actor_named(record, name)
+        if record.has_replicas and not is_local(record.owner):
+            raise config_error(f"only programs on {record.host} can join that instance's Ray")
         with beyond_slim("an actor's handle"):
-            from raytx.deploy.processes.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
+            from raytx.deploy.processes.ray_head import find_actor, has_actor, join  # noqa: PLC0415 - Ray takes a second to import
 
-        if not self._joined:
-            join(self.address, Path(self.record.token_path) if self.record.token_path else None)
-            self._joined = True
-        return find_actor(self.namespace, name)
+        def exists() -> bool:
+            self._follow_run()
+            return has_actor(self.namespace, full_name)
+
+        if self._joined != record.address:
+            self.leave_ray()
+            join(record.address, Path(record.token_path) if record.token_path else None)
+            self._joined = record.address
+        poll(exists, bool, REPLACED_S_MAX)
+        return find_actor(self.namespace, full_name)
 
     def ask(
         self, calls: Sequence[tuple[str, str, Payload]], timeout_s: float
@@ -254,18 +265,25 @@ class Deployment:
         self.detach()
 
     def detach(self) -> None:
-        """Leave the Ray cluster, if this process joined it. The deployment keeps running."""
+        """Give up this program's use of the deployment, which keeps running."""
+        self.leave_ray()
+
+    def leave_ray(self) -> None:
+        """Leave the Ray cluster, if `actor` has joined it."""
         if self._joined:
             from raytx.deploy.processes.ray_head import leave  # noqa: PLC0415 - as above
 
-            self._joined = False
+            self._joined = ""
             leave()
 
     def _ask(self, requests: Sequence[tuple[str, Payload]], timeout_s: float) -> list[bytes | None]:
+        self._follow_run()
+        return ask(self.record.gateway, requests, timeout_s)
+
+    def _follow_run(self) -> None:
         current = self._watch.running()
         if current is not None and current.gateway is not None and current != self.record:
             self.update(current)
-        return ask(self.record.gateway, requests, timeout_s)
 
 
 def attach(data_dir: Path | str, app_path: str | None = None) -> Deployment:

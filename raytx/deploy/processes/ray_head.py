@@ -561,6 +561,15 @@ def find_actor(namespace: str, name: str) -> Any:
         raise unreachable_error(f"actor {name}: {first_line(error)}") from None
 
 
+def has_actor(namespace: str, name: str) -> bool:
+    """Return whether an actor is running, or whether Ray will restart the actor."""
+    try:
+        find_actor(namespace, name)
+    except IndefiniteError:
+        return False
+    return True
+
+
 def kill_actors(namespace: str, names: list[str]) -> None:
     if not ray.is_initialized():
         return

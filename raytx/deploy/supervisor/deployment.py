@@ -41,6 +41,7 @@ from raytx.deploy.processes.ray_head import (
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import POLL_S, actor_names, marked, with_definitions
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
+from raytx.deploy.supervisor.repair import ActorRepair
 from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, make_settings
@@ -63,10 +64,17 @@ _IN_THIS_PROGRAM = Supervision()
 
 
 class ServingDeployment:
-    """The record and the gateway of the run that a supervisor serves; thread-safe."""
+    """The record, the gateway and the repair of the run that a supervisor serves; thread-safe."""
 
-    def __init__(self, launcher: Launcher, supervision: Supervision = _IN_THIS_PROGRAM) -> None:
+    def __init__(
+        self,
+        launcher: Launcher,
+        supervision: Supervision = _IN_THIS_PROGRAM,
+        *,
+        may_repair: Callable[[], bool] = lambda: True,
+    ) -> None:
         self.launcher = launcher
+        self.repair = ActorRepair(launcher, may_repair)
         self.place = launcher.place
         self.record = launcher.record
         self._supervision = supervision
@@ -83,6 +91,7 @@ class ServingDeployment:
             servers=server_pids(),
             gateway=self._gateway.address,
         )
+        self.repair.start()
 
     def announce_switch(self, *, is_switching: bool) -> None:
         while is_switching != self.record.is_switching:
@@ -106,7 +115,7 @@ class ServingDeployment:
     def switch_to(self, launcher: Launcher) -> None:
         """Make a reload's run the current one, durably, and send the clients to its gateway."""
         new = launcher.record
-        with self._writing:
+        with self.repair.switching_to(launcher), self._writing:
             if self._is_over:
                 raise unreachable_error("the deployment is stopping")
             gateway = self._open_gateway(new)
@@ -177,6 +186,7 @@ class HostedDeployment(ServingDeployment):
                 self._end_writes()
             if self._gateway is not None:
                 self._gateway.close()
+            self.repair.close()
             kill_run(self.record)
             leave()
             with contextlib.suppress(RaytxError):
@@ -206,6 +216,7 @@ class HostedDeployment(ServingDeployment):
         """Kill a private head that has lost a server. This process must then re-execute itself."""
         atexit.unregister(self.stop)
         self._end_writes()
+        self.repair.close(wait_s=0)
         keep_logs(Path(self.record.temp_dir), self.place.path)
         abandon()
         self.place.write_record(starting_again(self.record, crash))

@@ -2,10 +2,9 @@
 
 import traceback
 import uuid
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 import ray
 from msgspec.structs import replace
@@ -19,7 +18,7 @@ from raytx.deploy.connection.app_outline import AppOutline
 from raytx.deploy.databases.connection_need import FEW_CONNECTIONS
 from raytx.deploy.databases.open_votes import await_callbacks
 from raytx.deploy.launch import app_path_of
-from raytx.deploy.processes.ray_head import find_actor, kill_other_runs
+from raytx.deploy.processes.ray_head import find_actor, kill_actors, kill_other_runs
 from raytx.deploy.record import actor_names, log_serving
 from raytx.deploy.reloads.handover import SHARD_S_MAX, Handover, deploy_or_return
 from raytx.deploy.supervisor.deployment import ServingDeployment
@@ -87,10 +86,6 @@ class _HandoverOnRay(Handover[Checker]):
         self._old = deployment.record
         self._code = code
         self._is_cancelled = is_cancelled
-        self._log = find_actor(self._old.namespace, LOG_ACTOR)
-        self._old_shard_actors = _shards_of(self._old)
-        self._new_shard_actors: list[Any] = []
-        self._old_actors: list[Any] = []
 
     def _go_on(self, _progress: str = "") -> None:
         if self._is_cancelled():
@@ -126,6 +121,7 @@ class _HandoverOnRay(Handover[Checker]):
         launcher.check_nodes(self._go_on)
         self._place.create_stores(record.services)
         launcher.create_standbys()
+        self._deployment.repair.watch_standbys(launcher)
 
     def _record_of(self, outline: Outline) -> DeploymentRecord:
         old = self._old
@@ -152,23 +148,22 @@ class _HandoverOnRay(Handover[Checker]):
 
     def _await_standbys(self) -> None:
         self._launcher.await_standby(self._go_on, lambda _: self._go_on())
-        # Look the actors up now, instead of while callers wait.
-        self._new_shard_actors = _shards_of(self._launcher.record)
-        self._old_actors = _find(self._old, (n for n in actor_names(self._old) if n != LOG_ACTOR))
 
     def _freeze_old_shards(self, payload: bytes) -> None:
-        _freeze_shards(self._old_shard_actors, payload)
+        _freeze_shards(self._old, payload)
 
     def _freeze_new_shards(self, payload: bytes) -> None:
-        _freeze_shards(self._new_shard_actors, payload)
+        _freeze_shards(self._launcher.record, payload)
 
     def _try_freeze_log(self, lease_ms: int, timeout_s: float) -> bytes | None:
-        with suppress(RayError):
-            return bytes(ray.get(self._log.freeze.remote(lease_ms), timeout=timeout_s))
+        with suppress(IndefiniteError, RayError):
+            log = find_actor(self._old.namespace, LOG_ACTOR)
+            return bytes(ray.get(log.freeze.remote(lease_ms), timeout=timeout_s))
         return None
 
     def _release_log(self) -> None:
-        self._log.freeze.remote(0)
+        with suppress(IndefiniteError):
+            find_actor(self._old.namespace, LOG_ACTOR).freeze.remote(0)
 
     def _announce_switch(self, *, is_switching: bool) -> None:
         self._deployment.announce_switch(is_switching=is_switching)
@@ -180,30 +175,23 @@ class _HandoverOnRay(Handover[Checker]):
         return self._deployment.record.run != self._old.run
 
     def _kill_old_actors(self) -> None:
-        for actor in self._old_actors:
-            ray.kill(actor, no_restart=True)
+        names = [name for name in actor_names(self._old) if name != LOG_ACTOR]
+        kill_actors(self._old.namespace, names)
 
     def _wake_standbys(self, polled: Callable[[Collection[str]], None]) -> None:
         self._launcher.wake_standbys()
         self._launcher.await_serving(self._go_on, polled)
 
     def _kill_other_runs(self) -> None:
+        self._deployment.repair.watch_standbys(None)
         kill_other_runs(self._deployment.record.namespace)
 
 
-def _freeze_shards(shards: Iterable[Any], payload: bytes) -> None:
-    if calls := [actor.freeze.remote(payload) for actor in shards]:
-        ray.wait(calls, num_returns=len(calls), timeout=SHARD_S_MAX)
-
-
-def _shards_of(record: DeploymentRecord) -> list[Any]:
-    return _find(record, map(shard_actor, range(record.shards)))
-
-
-def _find(record: DeploymentRecord, names: Iterable[str]) -> list[Any]:
-    """Return the handles of those actors that exist."""
-    found = []
-    for name in names:
+def _freeze_shards(record: DeploymentRecord, payload: bytes) -> None:
+    """Call the shards that exist now. Any of them may be replaced during the reload."""
+    calls = []
+    for index in range(record.shards):
         with suppress(IndefiniteError):
-            found.append(find_actor(record.namespace, name))
-    return found
+            calls.append(find_actor(record.namespace, shard_actor(index)).freeze.remote(payload))
+    if calls:
+        ray.wait(calls, num_returns=len(calls), timeout=SHARD_S_MAX)

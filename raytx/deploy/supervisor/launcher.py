@@ -191,7 +191,7 @@ class Launcher:
                 self.create(name)
 
     def wake_standbys(self) -> None:
-        for handle in self._handles.values():
+        for handle in list(self._handles.values()):
             handle.read_record.remote()
 
     def create(self, name: str, node: str = "") -> None:
@@ -232,13 +232,13 @@ class Launcher:
 
     def _await(self, state: str, progress: Callable[[str], None], polled: Polled) -> None:
         patience = Patience(START_S_MAX)
-        waiting = dict(self._handles)
+        waiting = list(self._handles)
         answer = None
         with contextlib.ExitStack() as stack:
             while True:
                 count = len(waiting)
                 last = dict(self._ask_waiting(waiting, state, progress))
-                polled(waiting.keys())
+                polled(waiting)
                 if not waiting:
                     return
                 if self._report_migrations(last, progress) or len(waiting) < count:
@@ -278,22 +278,24 @@ class Launcher:
         return bool(lines)
 
     def _ask_waiting(
-        self, waiting: dict[str, Any], state: str, progress: Callable[[str], None]
+        self, waiting: list[str], state: str, progress: Callable[[str], None]
     ) -> Iterator[tuple[str, ActorStatus]]:
         """Yield the statuses of the actors that have not reached a state yet.
 
         The other actors are removed from `waiting`.
         """
-        for name, sent in _ask(waiting, stretched(STATUS_S)):
+        # An actor may have been replaced since the last poll.
+        handles = {name: self._handles[name] for name in waiting}
+        for name, sent in _ask(handles, stretched(STATUS_S)):
             status = read_status(sent)
             if status.state == "refused":
                 raise _refusal(name, status)
             if status.state == "failed":
                 raise unreachable_error(f"{name} failed to start: {_describe(status)}")
             if status.state == state:
-                del waiting[name]
+                waiting.remove(name)
                 count = len(self._handles)
-                rest = f"; waiting for {next(iter(waiting))}" if waiting else ""
+                rest = f"; waiting for {waiting[0]}" if waiting else ""
                 progress(f"{name} is serving ({count - len(waiting)} of {count}){rest}")
             else:
                 yield name, status

@@ -13,6 +13,7 @@ from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.supervisor.deployment import on_head, open_own_head
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
+from raytx.deploy.supervisor.repair import ActorRepair
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.ray_calls import RelayTransport
@@ -62,6 +63,7 @@ class RayActors:
         self._launcher = Launcher(self._place, self._record, app, head, definitions)
         self._launcher.create_all(progress)
         self._launcher.await_standby(lambda _: None, lambda _: None)
+        ActorRepair(self._launcher).start()
         try:
             if record.dashboard:
                 start_dashboard()

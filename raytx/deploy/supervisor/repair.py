@@ -1,0 +1,99 @@
+"""Replaces the actors that Ray does not restart, such as those that `ray.kill` has ended.
+
+Ray restarts an actor whose process dies. After a plain `ray.kill`, it only frees the actor's name.
+The replacement gets that name, and peers look the name up again whenever a call fails.
+"""
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+import ray
+
+from raytx.deploy.processes.ray_head import first_line, has_actor, kill_actors
+from raytx.deploy.record import KILL_S_MAX, actor_names
+from raytx.deploy.supervisor.launcher import Launcher
+from raytx.orchestrator.rpc.transport import LOG_ACTOR
+from raytx.orchestrator.telemetry.event_log import log_event
+
+# The interval between looks at the actors. Polling is needed because Ray provides no event.
+LOOK_S: Final = 0.5
+
+
+class ActorRepair:
+    """Keeps the actors of the current run in existence, and those of a reload that stand by.
+
+    The repair has its own thread, because Ray's calls block while the head is lost. `may_act`
+    returns whether this supervisor is still in charge of the actors.
+    """
+
+    def __init__(self, launcher: Launcher, may_act: Callable[[], bool] = lambda: True) -> None:
+        self._current = launcher
+        self._standby: Launcher | None = None
+        self._may_act = may_act
+        # The target node of each actor that is being moved.
+        self._targets: dict[str, str] = {}
+        # Held while an actor is replaced, so that none appears after its run has been given up.
+        self._replacing = threading.Lock()
+        self._is_closed = threading.Event()
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="raytx-repair", daemon=True).start()
+
+    def watch_standbys(self, launcher: Launcher | None) -> None:
+        """Also replace the new actors of a reload. None ends that."""
+        with self._replacing:
+            self._standby = launcher
+
+    @contextmanager
+    def switching_to(self, launcher: Launcher) -> Iterator[None]:
+        """Give up the current run for another one, unless the block raises."""
+        with self._replacing:
+            yield
+            self._current = launcher
+            self._standby = None
+
+    def move(self, name: str, node: str) -> None:
+        """Kill an actor, so that its replacement starts on another node."""
+        self._targets[name] = node
+        kill_actors(self._current.record.namespace, [name])
+
+    def close(self, wait_s: float = KILL_S_MAX) -> None:
+        """Replace no more actors, and wait for a replacement that is under way."""
+        self._is_closed.set()
+        if self._replacing.acquire(timeout=wait_s):
+            self._replacing.release()
+
+    def _run(self) -> None:
+        logged = ""
+        while not self._is_closed.wait(LOOK_S):
+            try:
+                self._look()
+                logged = ""
+            except Exception as error:  # noqa: BLE001 - whatever Ray raises, the next look tries again
+                if first_line(error) != logged:
+                    logged = first_line(error)
+                    log_event("repair_failed", level="ERROR", message=logged)
+
+    def _look(self) -> None:
+        for launcher, name in self._watched():
+            if not has_actor(launcher.record.namespace, name):
+                self._replace(launcher, name)
+
+    def _watched(self) -> list[tuple[Launcher, str]]:
+        current = self._current
+        watched = [(current, name) for name in actor_names(current.record)]
+        if (standby := self._standby) is not None:
+            names = actor_names(standby.record)
+            watched += [(standby, name) for name in names if name != LOG_ACTOR]
+        return watched
+
+    def _replace(self, launcher: Launcher, name: str) -> None:
+        # The name of an actor that was just killed may still be taken.
+        with self._replacing, suppress(ValueError):
+            is_wanted = (launcher, name) in self._watched() and not self._is_closed.is_set()
+            # Without a connection, Ray would start a new cluster for the actor.
+            if is_wanted and ray.is_initialized() and self._may_act():
+                launcher.create(name, self._targets.get(name, ""))
+                log_event("actor_replaced", level="WARNING", service=name)
