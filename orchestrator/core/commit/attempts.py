@@ -25,6 +25,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.orchestrator.wire.step_names import TURNS
 
@@ -70,7 +71,7 @@ class Attempts:
 
         The message is resent later only in case the reply gets lost.
         """
-        progress.note_working(reply.calls)
+        progress.note_working(reply.calls, is_simulated=reply.reason_code == Reason.SIMULATED_DELAY)
         self._service_limits.on_working(progress, self._call.now_ms)
         if reply.is_set_aside:
             self._set_aside(txn, progress)

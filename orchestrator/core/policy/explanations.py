@@ -23,6 +23,8 @@ def describe_step_wait(step: StepFacts) -> str:
         return f"{text}: {describe_wait(step.lock_wait)}"
     if step.awaits_turn:
         return f"{text}, whose provider has a rate limit: allow more time, or submit less at once"
+    if step.outside_calls and step.is_delay_simulated:
+        return f"{text}, whose simulated faults delayed it"
     if step.outside_calls and not step.is_subflow:
         return (
             f"{text}, which was waiting for an external system (calls: {step.outside_calls}); "
