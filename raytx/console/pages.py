@@ -236,9 +236,11 @@ def search(site: Site, request: Request) -> Response:
         return RedirectResponse("/transactions", 303)
     with open_log(site.queries.place) as log:
         found, more = matches(log, text) if len(text) <= TEXT_LENGTH_MAX else ([], [])
+        # An expired key must not lead straight to another transaction with that business key.
+        is_spent = bool(found) and log.spent(text) is not None
     summaries = site.queries.summaries(found)
     listed = [one for one in summaries.values() if order_of(one) not in summaries]
-    if len(listed) == 1 and not more:
+    if len(listed) == 1 and not (more or is_spent):
         return RedirectResponse(f"/transactions/{listed[0].transaction}", 303)
     return site.render(
         request,

@@ -139,14 +139,11 @@ def test_the_code_of_a_parked_step_is_recognized(log: LogReader) -> None:
     assert "did you mean STUCK?" in unknown_code_hint("STUK", log)
 
 
-def test_show_accepts_a_key_and_lists_other_transactions_with_that_key(data: Path) -> None:
+def test_show_accepts_a_business_key_and_lists_the_ids_if_several_have_it(data: Path) -> None:
     assert IDS[1] in run("show", "order-2", "--data", data).stdout
-    told = " ".join(run("show", "order-5", "--data", data).stdout.split())
-    assert told.startswith(IDS[5])
-    assert (
-        f"2 transactions have the key order-5; showing the newest. The older ones are {IDS[4]}"
-        in told
-    )
+    refused = run("show", "order-5", "--data", data)
+    assert refused.exit_code
+    assert f"{IDS[5]}, {IDS[4]}" in " ".join(refused.stderr.split())
 
 
 def test_commands_take_the_data_directory_from_the_environment(data: Path) -> None:
