@@ -7,6 +7,7 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar, cast
 
 import msgspec
+from pydantic import BaseModel
 
 from raytx.actors.runtime.queries.query import query_named_by
 from raytx.client.query_sender import SnapshotQuery
@@ -243,7 +244,7 @@ def checked_query(
         first = name
         service, name, codec, model = query_named_by(service)
         if isinstance(first, str) and not issubclass(codec.model, Box):
-            raise invalid_input("name: a handler is followed only by its request", "name")
+            raise _text_for_model(f"{service}.query_{name}", codec.model)
         try:
             request = packed(codec, first, *given)
         except ValueError as error:
@@ -264,6 +265,16 @@ def checked_query(
     layouts = {ARGUMENTS: [""] * count} if count > 1 else None
     payload = encoded_data(f"{service}.{name}", request, INPUT_BYTES_MAX, layouts)
     return SnapshotQuery(plain(service), plain(name), payload, model)
+
+
+def _text_for_model(handler: str, model: type[BaseModel]) -> DefiniteError:
+    fields = ", ".join(
+        f"{field.alias or name!r}: ..." for name, field in model.model_fields.items()
+    )
+    return invalid_input(
+        f"request: {handler} takes a {model.__name__} or a dict such as {{{fields}}}, not a str",
+        "request",
+    )
 
 
 def _in_snapshot(deployment: Deployment, label: str, query: QuerySpec) -> SnapshotQuery:

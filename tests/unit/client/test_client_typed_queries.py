@@ -64,7 +64,8 @@ def test_a_snapshot_mixes_handlers_and_names(market) -> None:
     [
         ((North.query_balance,), "handler: must be a query of a service instance"),
         ((north.prepare_add, Change()), "got Wallet.prepare_add"),
-        ((north.query_balance, "balance", {}), "a handler is followed only by its request"),
+        ((north.query_balance, "balance", {}), r"north.query_balance takes a \w+ or a dict"),
+        ((north.query_balance, "ann"), r"a dict such as \{.*\}, not a str"),
         (("north",), "name: None is not the name of a query"),
     ],
 )
