@@ -18,6 +18,8 @@ from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.health.bottleneck import find_bottleneck
 from raytx.client.client import Client
 from raytx.client.connecting import connect
+from raytx.deploy.connection.rehearsal import HOW_TO_REHEARSE
+from raytx.loadgen.borrowed_faults import borrowed_faults
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
 from raytx.loadgen.checker.check import RECOVERED, Limits, check
@@ -237,7 +239,10 @@ def connected(plan: LoadPlan) -> Iterator[Client]:
     settings = plan.settings()
     # --chaos needs Ray. Otherwise, RAYTX_IN_PROCESS decides unless --in-process is given.
     in_process = False if plan.chaos is not None else plan.in_process or None
-    with connect(plan.data, app=plan.app, settings=settings, in_process=in_process) as client:
+    running = place_at(plan.data).running()
+    joins = running is not None and running.state != "stopping"
+    start_with = None if joins else settings
+    with connect(plan.data, app=plan.app, settings=start_with, in_process=in_process) as client:
         deployment = client.deployment
         if plan.chaos is not None and deployment.record.is_without_ray:
             raise config_error(
@@ -247,9 +252,12 @@ def connected(plan: LoadPlan) -> Iterator[Client]:
         unknown = settings.faults.keys() - deployment.app.by_service.keys()
         if unknown:
             raise config_error(f"--fault: the app has no service {', '.join(sorted(unknown))}")
-        if not deployment.owned:
-            check_attached(plan, deployment.settings)
-        yield client
+        if deployment.owned and not joins:
+            yield client
+            return
+        check_attached(plan, deployment.settings)
+        with borrowed_faults(deployment, settings.faults):
+            yield client
 
 
 def _local_time(at_ns: int) -> datetime:
@@ -262,9 +270,12 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
     """Raise E_CONFIG, naming the option, if a running deployment does not fit the plan."""
     place = place_at(plan.data)
     where = f"a deployment already runs on {place.data if place.is_shared else plan.data}"
-    if plan.faults:
-        problem = f"--fault: {where}; simulated failures need an embedded deployment"
-    elif plan.shards not in (None, running.shards):
+    if plan.faults and not running.is_rehearsal:
+        raise config_error(
+            f"--fault: {where}, and was not started for rehearsals: stop it with raytx down, and "
+            f"{HOW_TO_REHEARSE}"
+        )
+    if plan.shards not in (None, running.shards):
         problem = f"--shards: {where} with {running.shards} shards"
     elif plan.transport not in (None, running.transport):
         problem = f"--transport: {where} over {running.transport}"

@@ -409,7 +409,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.CONFIG: CatalogueEntry(
         "a setting or option is invalid, the app cannot be imported, a different app is running, "
-        "or a dependency is missing",
+        "a dependency is missing, or the deployment was not started in the way that the call "
+        "needs, such as on Ray or for rehearsals",
         "correct the problem that the message names",
     ),
     ErrorCode.DATA_DIR: CatalogueEntry(

@@ -30,6 +30,7 @@ from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.orchestrator.definitions.flow import frees_rows_in_outages
+from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period
@@ -62,6 +63,7 @@ _SURVEY_POLL_S = TICK_MS / 10_000
 
 
 class DatabaseActor(ServiceActor):
+    _has_handler_threads = True
     _core: DatabaseCore
     _sweeper: Sweeper
     _lanes: Database
@@ -118,6 +120,13 @@ class DatabaseActor(ServiceActor):
         failure = await asyncio.shield(result)
         return failure.message.encode() if failure else b""
 
+    async def _switch_faults(self, faults: FaultSettings) -> bool:
+        """Also wait for the workers. One that is down gets the faults before any work."""
+        await super()._switch_faults(faults)
+        if self._state != "serving" and not await self._serves():
+            return False
+        return not isinstance(self._database, WorkerPool) or await self._database.refresh()
+
     async def _stand_by(self, data: str, run: str) -> None:
         if is_replica(run):
             from raytx.actors.runtime.databases.lanes import lane, threads  # noqa: F401, PLC0415 - now, instead of while callers wait
@@ -172,7 +181,13 @@ class DatabaseActor(ServiceActor):
         refused = self._endpoint.refused
         make_port = self._process.port_maker(self._deployment, transport, refused)
         ports = {name: make_port(name, "work") for name in names}
-        return WorkerPool(self._lanes, ports, owner, self._spawn, self._process.stretched)
+        stretched = self._process.stretched
+        return WorkerPool(
+            self._lanes, ports, owner, self._spawn, stretched, faults=self._packed_faults
+        )
+
+    def _packed_faults(self) -> bytes:
+        return self._faults.settings.pack() if self._faults else b""
 
     async def _learn_losses(self) -> None:
         def read() -> list[Loss] | None:

@@ -16,6 +16,7 @@ from raytx.actors.runtime.databases.lanes.worker_messages import (
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.orchestrator.application.participant import ParticipantSpec
+from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.storage.engines import place_at
@@ -37,6 +38,7 @@ class DatabaseWorker(Actor):
     _process: ServiceProcess
     # The first ping brings the service's identity, without which no lane can be opened.
     _worker: Worker | None = None
+    _faults: FaultyService | None = None
 
     def __init__(self, spec: WorkerSpec, process: ServiceProcess | None = None) -> None:
         service = spec.service
@@ -57,8 +59,7 @@ class DatabaseWorker(Actor):
         if self._state != "serving" and not await self._serves():
             return REFUSED
         if isinstance(message, Ping):
-            self._worker = self._worker or self._open_worker(message)
-            return self._worker.ping(message)
+            return self._ping(message)
         return await self._worker.work(message) if self._worker else REFUSED
 
     async def status(self) -> bytes:
@@ -107,11 +108,22 @@ class DatabaseWorker(Actor):
             if self._worker is not None:
                 self._worker.tick(process.stretched(SILENT_S))
 
+    def _ping(self, ping: Ping) -> bytes:
+        self._worker = self._worker or self._open_worker(ping)
+        report = self._worker.ping(ping)
+        if self._faults is not None and report != REFUSED:
+            self._faults.switch(FaultSettings.unpack(ping.faults))
+        return report
+
     def _open_worker(self, ping: Ping) -> Worker:
         operations = self._operations
         process = self._process
-        if (faults := self._settings.faults.get(self._spec.name)) is not None:
-            operations = FaultyService(operations, faults, ping.generation.attempt).bound
+        if ping.faults:
+            faults = FaultSettings.unpack(ping.faults)
+            opening = ping.generation.attempt
+            stuck_after_ms = self._settings.stuck_after_ms
+            self._faults = FaultyService(operations, faults, opening, stuck_after_ms=stuck_after_ms)
+            operations = self._faults.bound
         database = process.open_database(
             self._service, ping.store, operations, self._watchdog, self._failed
         )

@@ -231,6 +231,8 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     hung_calls: dict[str, int] = {}
     warnings: list[str] = []
     database: DatabaseReport | None = None
+    # In a rehearsal, the simulated faults that are on.
+    faults: dict[str, int | float] = {}
 
 
 def read_status(sent: SentStatus) -> ActorStatus:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from raytx.client.client import Client
 from raytx.client.green_threads import refuse_green_threads
+from raytx.client.ignored_settings import check_joined
 from raytx.client.locate import (
     app_in_process,
     in_process_by_default,
@@ -78,7 +79,8 @@ def connect(
             start a deployment on Ray. It is required on the first start. If the data last ran from
             an `App`, it is also required for the next start, and to submit orders.
         settings: the `Settings` to use if this call starts the deployment. The default is the
-            settings of the last start.
+            settings of the last start. If a deployment is running with other settings, `connect`
+            warns you, or raises E_CONFIG if that deployment lacks your `faults` or `rehearsal`.
         address: the Ray cluster on which to start the deployment; by default, a private local
             cluster.
         in_process: whether to run the deployment in this process, without Ray, until this process
@@ -102,7 +104,7 @@ def connect(
         To deploy an edit from the program that started the deployment, reload the app's module with
         `importlib.reload`, and connect again. That program may have a Ray connection of its own.
 
-        The simulated failures (`FaultSettings`) of the last start are not carried over.
+        The settings `faults` and `rehearsal` of the last start are not carried over.
     """
     notice_fork()
     if module := app_module_being_loaded():
@@ -126,6 +128,8 @@ def connect(
         else:
             client = _join(directory, app, is_lazy=lazy)
     try:
+        if not client.deployment.owned:
+            check_joined(client.deployment, settings, address)
         _check_deployment(client.deployment, may_deploy=start and app is not None)
     except BaseException:
         client.close()

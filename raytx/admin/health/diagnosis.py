@@ -15,6 +15,7 @@ RULES = (
     deployment_rules.unreachable,
     deployment_rules.refused,
     deployment_rules.full_disk,
+    service_rules.simulated_faults,
     order_rules.jumps,
     service_rules.breakers,
     service_rules.rate_limits,

@@ -32,6 +32,17 @@ TURN_WAIT_MS_MAX = 5_000
 _REFERENCE = "see docs/reference/hazards.md"
 
 
+def simulated_faults(observed: Observed) -> Iterator[Advice]:
+    for actor in observed.actors:
+        if actor.faults:
+            values = ", ".join(f"{name}={value:g}" for name, value in actor.faults.items())
+            yield warning(
+                f"{actor.role} simulates faults: {values}",
+                f"client.set_faults({actor.role!r}, None) switches them off, and so does a start "
+                "without the setting `faults`",
+            )
+
+
 def breakers(observed: Observed) -> Iterator[Advice]:
     reports_of: defaultdict[str, list[BreakerReport]] = defaultdict(list)
     for actor in observed.actors:

@@ -28,6 +28,7 @@ from raytx.deploy.connection.app_choice import (
     unnamed_app_error,
 )
 from raytx.deploy.connection.app_outline import AppOutline
+from raytx.deploy.connection.ray_share import RayShare
 from raytx.deploy.gateway_client import RECORD_S_MAX, WaitReason, ask, describe_silence
 from raytx.deploy.input_rules import adopt_decimals
 from raytx.deploy.record import (
@@ -117,8 +118,7 @@ class Deployment:
         self.owned = owned
         self.place = place
         self.used = used or owned
-        # The address of the Ray cluster that `actor` has joined, or "".
-        self._joined = ""
+        self.ray = RayShare()
         self.input_shapes: dict[str, Shape] | None = None
         self.wait_reason = WaitReason()
         adopt_decimals(record, app, self.app_path)
@@ -137,6 +137,13 @@ class Deployment:
         self.dashboard = record.dashboard
         self.settings = Settings.model_validate(record.all_settings)
         self._watch = RecordWatch(self.place, record, _ANSWER_S)
+
+    def follow_run(self) -> None:
+        """Learn the run that is serving now, which changes at every reload and restart.
+
+        Waits for a start. Raises E_UNREACHABLE if no deployment runs.
+        """
+        self.update(wait_for_deployment(self.place))
 
     def connected(self, record: DeploymentRecord | None) -> None:
         """Record the run that the client is connected to. None means the connection is lost."""
@@ -185,7 +192,7 @@ class Deployment:
 
     def actor(self, name: str) -> Any:
         """Return an actor's Ray handle; see `Client.actor`."""
-        self._follow_run()
+        self.follow_run()
         record = self.record
         if record.is_without_ray:
             raise config_error(
@@ -196,16 +203,14 @@ class Deployment:
         if record.has_replicas and not is_local(record.owner):
             raise config_error(f"only programs on {record.host} can join that instance's Ray")
         with beyond_slim("an actor's handle"):
-            from raytx.deploy.processes.ray_head import find_actor, has_actor, join  # noqa: PLC0415 - Ray takes a second to import
+            from raytx.deploy.processes.ray_head import find_actor, has_actor  # noqa: PLC0415 - Ray takes a second to import
 
         def exists() -> bool:
-            self._follow_run()
+            # Ask the record first, because calls to a cluster that has ended would block.
+            self.follow_run()
+            self.ray.join(self.record)
             return has_actor(self.namespace, full_name)
 
-        if self._joined != record.address:
-            self.leave_ray()
-            join(record.address, Path(record.token_path) if record.token_path else None)
-            self._joined = record.address
         poll(exists, bool, REPLACED_S_MAX)
         return find_actor(self.namespace, full_name)
 
@@ -265,25 +270,14 @@ class Deployment:
         self.detach()
 
     def detach(self) -> None:
-        """Give up this program's use of the deployment, which keeps running."""
-        self.leave_ray()
-
-    def leave_ray(self) -> None:
-        """Leave the Ray cluster, if `actor` has joined it."""
-        if self._joined:
-            from raytx.deploy.processes.ray_head import leave  # noqa: PLC0415 - as above
-
-            self._joined = ""
-            leave()
+        """Leave the Ray cluster, if this process joined it. The deployment keeps running."""
+        self.ray.leave()
 
     def _ask(self, requests: Sequence[tuple[str, Payload]], timeout_s: float) -> list[bytes | None]:
-        self._follow_run()
-        return ask(self.record.gateway, requests, timeout_s)
-
-    def _follow_run(self) -> None:
         current = self._watch.running()
         if current is not None and current.gateway is not None and current != self.record:
             self.update(current)
+        return ask(self.record.gateway, requests, timeout_s)
 
 
 def attach(data_dir: Path | str, app_path: str | None = None) -> Deployment:

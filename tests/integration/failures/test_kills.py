@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import time
@@ -9,10 +10,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+import ray
 
 from integration.shop import POOR, Shop, order
-from polling import WAIT_S
-from raytx import Settings
+from polling import WAIT_S, until
+from raytx import DefiniteError, Settings
 from signals import send_signal
 
 pytestmark = pytest.mark.slow
@@ -82,6 +84,28 @@ def test_a_deployment_recovers_unprompted_after_all_actors_are_killed(shop: Shop
     assert all(handle.outcome(WAIT_S).committed for handle in handles)
     assert shop.audit()["committed"] - earlier["committed"] == ORDERS
     occurred("all_services_killed")
+
+
+def test_actors_that_ray_kill_has_ended_are_replaced(shop: Shop) -> None:
+    earlier = shop.audit()
+    names = ["shard-0", "log", "inventory", "payment", "shipping", "notification"]
+    before = {status["pid"] for status in shop.statuses()}
+    handles = [shop.client.submit("place_order", order(f"plain-{n}")) for n in range(ORDERS)]
+    handles[0].outcome(WAIT_S)
+    # The last name gets its replacement's handle, and kills that too.
+    for name in [*names, "shard-0"]:
+        ray.kill(shop.client.actor(name))
+    assert all(handle.outcome(WAIT_S).committed for handle in handles)
+    assert shop.audit()["committed"] - earlier["committed"] == ORDERS
+    until(lambda: {status["state"] for status in shop.statuses()}, {"serving"})
+    pids = {
+        ray.get(shop.client.actor(name).__ray_call__.remote(lambda _: os.getpid()))
+        for name in names
+    }
+    assert pids == {status["pid"] for status in shop.statuses()}
+    assert pids.isdisjoint(before)
+    with pytest.raises(DefiniteError, match=r"no actor 'pay'; there are log, inventory, .*shard-0"):
+        shop.client.actor("pay")
 
 
 def test_a_restarted_shard_finishes_transactions_without_callers(

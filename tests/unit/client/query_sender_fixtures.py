@@ -13,6 +13,7 @@ import pytest
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.client.connection import Connection
+from raytx.deploy.connection.ray_share import RayShare
 from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
@@ -65,6 +66,7 @@ def client(payment: Payment, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client
         settings=Settings(),
         record=SimpleNamespace(services=["payment", "shipping"]),
         detach=lambda: None,
+        ray=RayShare(),
         for_child_process=lambda: deployment,
     )
     with Client(deployment) as made:

@@ -14,6 +14,7 @@ from raytx.actors.shop import app
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.client.connection import Connection
+from raytx.deploy.connection.ray_share import RayShare
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, OverloadedError, RefusedForNowError
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, SubmitRequest
@@ -34,6 +35,7 @@ def client_of(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Client]
         current_input_shapes=dict,
         check_may_submit=lambda: None,
         detach=lambda: None,
+        ray=RayShare(),
     )
 
     def make(*shards: Shard, **more: Any) -> Client:

@@ -103,7 +103,10 @@ class WorkerPool:
         owner: PoolOwner,
         spawn: Spawn,
         stretched: Callable[[float], float],
+        *,
+        faults: Callable[[], bytes] = bytes,
     ) -> None:
+        self._faults = faults
         self._local = local
         self._owner = owner
         self._spawn = spawn
@@ -281,6 +284,7 @@ class WorkerPool:
             self._local.use().shortages,
             link.restarts,
             self._allowance.is_pooled,
+            self._faults(),
         )
         # Do not cancel a slow ping, because the transport reconnects only when a call times out.
         silence = self._loop.call_later(self._stretched(SILENT_S), self._lose_if_up, link)

@@ -36,6 +36,7 @@ class Ping(Wire, frozen=True, tag=True):
         shortages: rises whenever the service's own process has found no room for a connection.
         restarts: how often the service has seen the worker's process change.
         is_pooled: see `Allowance`.
+        faults: in a rehearsal, the service's present `FaultSettings`, packed.
     """
 
     generation: Generation
@@ -44,6 +45,7 @@ class Ping(Wire, frozen=True, tag=True):
     shortages: int
     restarts: int
     is_pooled: bool = False
+    faults: bytes = b""
 
 
 class Assignment(Wire, frozen=True, tag=True):

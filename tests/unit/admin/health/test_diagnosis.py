@@ -316,6 +316,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "lost 3 decisions",
             "look up their keys",
         ),
+        (
+            {"actors": [actor("service-payment", role="payment", faults={"decline": 0.5})]},
+            "warn",
+            "payment simulates faults: decline=0.5",
+            "client.set_faults('payment', None)",
+        ),
     ],
 )
 def test_every_rule_reports_its_problem(
