@@ -138,10 +138,12 @@ TESTS = {
         "replicas/commits_last_story.py",
         "replicas/lost_seconds_story.py",
         "replicas/one_process_story.py",
+        "system/docs/readme_story.py",
     ),
 }
-# The taught style within the folders above, and the gate's one deployment on Ray.
+# The taught style within the folders above, and the gate's few deployments on Ray.
 ALWAYS_IN_GATE = (
+    "integration/examples/test_readme.py::test_the_driver",
     "integration/failures/test_kills.py",
     "integration/starting/test_web_workers.py",
     "simulation/databases/test_direct",
@@ -187,7 +189,7 @@ USERS = {
     "web/": ("web",),
     "CHANGELOG.md": (),
     "CONTRIBUTING.md": (),
-    "README.md": ("ray", "tools"),
+    "README.md": ("ray", "tools", "stories"),
 }
 
 

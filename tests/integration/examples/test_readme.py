@@ -177,3 +177,11 @@ def test_the_readme_runs_the_shop_on_ray_under_load(tmp_path: Path) -> None:
         printed = shell.follow("--orders 1000", {"1000": "50"})
     assert shows(printed, re.sub(r"(?m)^\$ .*\n", "", block)), printed
     assert "dashboard   http://127.0.0.1:" in printed
+
+
+@pytest.mark.slow
+def test_the_driver_prints_the_output_shown_and_has_recovered_an_order(tmp_path: Path) -> None:
+    _, *shown = block_with("shop_driver.py").splitlines()
+    assert run(tmp_path, str(ROOT / "docs/examples/shop_driver.py")) == shown
+    assert "recovered" in "".join(run(tmp_path, *RAYTX, "show", "crashed", "--data", "driver-data"))
+    run(tmp_path, *RAYTX, "audit", "--data", "driver-data")

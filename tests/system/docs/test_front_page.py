@@ -1,6 +1,7 @@
-"""The flow of the README and the front page, and the two banks. Both need PostgreSQL."""
+"""The code of the README and the front page, and the two banks. The programs need PostgreSQL."""
 
 import re
+from textwrap import indent
 
 import pytest
 
@@ -11,6 +12,7 @@ from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.usefixtures("postgres_installed")
 README = (ROOT / "README.md").read_text()
+FRONT_PAGE = (ROOT / "docs/index.md").read_text()
 PROVIDER = """
 def authorize(card, cents, reference, idempotency_key): note("authorized")
 def capture(reference, idempotency_key): note("captured")
@@ -32,14 +34,20 @@ def test_the_front_page_has_the_opening_and_the_limits_of_the_readme():
     def words(page, part):
         return re.sub(r"\(docs/", "(", re.search(part, page, re.DOTALL)[0]).split()
 
-    front_page = (ROOT / "docs/index.md").read_text()
     for part in (r"raytx runs ACID.*?\n\n", r"## Limits.*?\[Guarantees"):
-        assert words(front_page, part) == words(README, part)
+        assert words(FRONT_PAGE, part) == words(README, part)
+
+
+def test_the_readme_quotes_its_code_unchanged():
+    flow, compensation, buy = blocks("py", README)
+    assert flow in (ROOT / "actors/shop/orders.py").read_text()
+    assert indent(compensation, "    ") in (ROOT / "actors/shop/inventory.py").read_text()
+    assert buy in FRONT_PAGE
 
 
 @pytest.mark.slow
 def test_an_empty_shelf_rolls_the_voucher_back_and_releases_the_money(tmp_path, monkeypatch):
-    (script,) = blocks("py", README)
+    (script,) = blocks("py", FRONT_PAGE)
     (tmp_path / "provider.py").write_text(PROVIDER)
     (tmp_path / "sale.py").write_text(script)
     with PostgresServer(fsync="off") as server:
@@ -47,7 +55,7 @@ def test_an_empty_shelf_rolls_the_voucher_back_and_releases_the_money(tmp_path, 
         sql(server.url_of("shop"), TABLES)
         monkeypatch.setenv("PGHOST", str(server.directory))
         monkeypatch.setenv("PGUSER", "postgres")
-        assert run(tmp_path, "sale.py") == block_with("piano OUT_OF_STOCK", README).splitlines()
+        assert run(tmp_path, "sale.py") == block_with("piano OUT_OF_STOCK").splitlines()
         assert sql(server.url_of("shop"), "SELECT count FROM stock, vouchers WHERE used") == 1
     calls = (tmp_path / "calls.txt").read_text().split()
     assert sorted(calls) == ["authorized", "authorized", "captured", "released"]

@@ -43,6 +43,7 @@ RUN_BY = {
         "query north seats",
         "--data pay-load",
         "--orders 1000",
+        "shop_driver.py",
         "python order.py",
         "python freeze.py",
         "rent_with_fee",
