@@ -22,6 +22,8 @@ from pathlib import PurePath
 from types import FrameType
 from typing import Any
 
+from raytx.orchestrator.rpc.http_connections import Connections
+
 _PLAIN = frozenset({type(None), bool, int, float, complex, str, bytes})
 _FIXED = (
     type,
@@ -145,7 +147,8 @@ def _shape(value: Any, met: dict[int, Any]) -> Any:  # noqa: PLR0911
         return kind.__name__, [_shape(item, met) for item in value]
     if isinstance(value, set | frozenset):
         return kind.__name__, sorted(repr(_shape(item, met)) for item in value)
-    is_client = str(kind.__module__).partition(".")[0] in _SDKS
+    # raytx's own pool of connections is opened on first use too.
+    is_client = kind is Connections or str(kind.__module__).partition(".")[0] in _SDKS
     return kind.__name__, [] if is_client else _reduced(value, met)
 
 
