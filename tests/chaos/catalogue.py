@@ -28,8 +28,8 @@ from raytx.testing.run_all import CheckPlan, run_all
 from simulation.engine.failure_catalogue import REASONS_MAX, ROWS, Marks
 
 SAGAS = (
-    "raytx.actors.shop:place_order",
-    "raytx.actors.shop:return_items",
+    "raytx.actors.shop.saga:place_order",
+    "raytx.actors.shop.saga:return_items",
     "simulation.trips:book_trip",
 )
 # The maximum number of sources shown for each row.

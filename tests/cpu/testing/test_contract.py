@@ -13,12 +13,13 @@ import pytest
 from pydantic import SecretStr
 
 from raytx import Call, NotYet, Refused, Service, State
+from raytx.actors import shop
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.steps.ledger import RowState
 from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.actors.runtime.under_test.local import LocalService
-from raytx.actors.shop import app
 from raytx.actors.shop.inventory import Inventory
+from raytx.actors.shop.saga import app
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError
 from raytx.testing import check_app, check_service
@@ -295,6 +296,13 @@ def test_explicit_requests_and_an_opening_are_used():
         check(Inventory(), requests=requests, opening=opening[1:])
     report = check(Inventory(), requests={**requests, "receive": [{"lines": 3}]}, opening=opening)
     assert "receive: the sample request is invalid: receive: lines: " in str(report)
+
+
+@pytest.mark.slow
+def test_the_shop_keeps_the_contract_with_its_flows():
+    reports = check_app(shop.app, examples=5, cases=8, seed=1)
+    assert {*shop.app.by_service, *shop.app.by_flow} <= {report.service for report in reports}
+    assert [str(report) for report in reports if not report.ok] == []
 
 
 def test_an_operation_that_no_example_reaches_is_reported():

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raytx import App, Flow, NotYet, State, StepError, StepFailed, Tx
-from raytx.actors.shop.flow import serializable_app
+from raytx.actors.shop.serializable import app as serializable_app
 from raytx.testing import ServiceBench, check_app, given
 from stored_data import theatre
 from stored_data.theatre import DAY, Done, Order, cards, paid

@@ -61,14 +61,16 @@ def test_a_transaction_is_watched_while_it_runs(shop: Shop) -> None:
             )
         )
         changes = follower.changes(TransactionQuery(key="o-watched"), 30)
-        found = [type(next(changes)[0].record).__name__ for _ in range(3)]
-        assert found == ["Begun", "Decided", "Ended"]
+        found = [type(next(changes)[0].record).__name__ for _ in range(5)]
+        assert found == ["Begun", "Staged", "Staged", "Decided", "Ended"]
         transaction = placed.result().transaction
     result = CliRunner().invoke(
         cli, ["watch", transaction, "--data", str(shop.deployment.data_dir), "--json"]
     )
     assert result.exit_code == 0, result.output
     assert [json.loads(line)["what"] for line in result.stdout.splitlines()][1:] == [
+        "stage 0: reserve, authorize",
+        "stage 1: ship",
         "decided COMMIT",
         "ended",
     ]

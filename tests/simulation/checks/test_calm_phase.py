@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raytx.actors.shop import app as shop
+from raytx.actors.shop.saga import app as shop
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord
 from raytx.orchestrator.wire.messages import (

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from raytx.actors.shop.examples import sample_order
-from raytx.actors.shop.serializable import app
 from raytx.orchestrator.storage.memory.tables import Turn
 from raytx.orchestrator.wire.ids import PARTITIONS
 from raytx.testing import Options, given
@@ -20,6 +19,7 @@ from seeded.bugs import BUGS
 from seeded.catch import hunt, simulator
 from seeded.patching import Bug, Edit
 from simulation import generated
+from simulation.saga_shops import isolated as app
 
 BY_NAME = {bug.name: bug for bug in BUGS}
 LOSSES = Options(transactions=4, spread_ms=200, losses=0.15)

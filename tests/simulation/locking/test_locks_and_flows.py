@@ -37,7 +37,8 @@ from simulation.engine.processes.step_checks import StepChecks
     ("path", "saga"),
     [
         ("raytx.actors.shop.serializable:app", "place_order"),
-        ("raytx.actors.shop.flow:app", "place_order"),
+        ("simulation.saga_shops:isolated", "place_order"),
+        ("raytx.actors.shop:app", "place_order"),
     ],
 )
 def test_random_schedules_keep_every_guarantee(path: str, saga: str) -> None:

@@ -4,7 +4,7 @@ import re
 
 from manual import ROOT
 from raytx.actors import shop
-from raytx.actors.shop import flow, serializable
+from raytx.actors.shop import saga, serializable
 
 # A call with its arguments, which may contain one further level of parentheses.
 APP = re.compile(r"(?:= |return )App\(((?:[^()]|\([^()]*\))*)\)")
@@ -23,5 +23,5 @@ def test_no_app_in_the_manual_allows_a_hazard():
 
 
 def test_the_example_shop_allows_none_either():
-    for app in (shop.app, flow.app, flow.serializable_app, serializable.app):
+    for app in (shop.app, saga.app, serializable.app):
         assert app.allow == ()

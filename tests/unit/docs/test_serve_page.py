@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from raytx.actors.shop.flow import app as shop
+from raytx.actors.shop.serializable import app as shop
 from raytx.orchestrator.core.load.admission import newest
 from raytx.serve.openapi import openapi_document
 

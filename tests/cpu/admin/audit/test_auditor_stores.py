@@ -12,7 +12,7 @@ import pytest
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.stored_state.store import Store, value_crc
-from raytx.actors.shop import app
+from raytx.actors.shop.saga import app
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.timeline.history import timeline
 from raytx.orchestrator.definitions.definition import encode_plain
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def shop(tmp_path: Path) -> Iterator[Shop]:
     """A seeded shop with three committed orders, one refused order and one return."""
-    made = Shop(tmp_path / "data")
+    made = Shop(tmp_path / "data", app)
     made.submit(
         "books",
         "open_books",

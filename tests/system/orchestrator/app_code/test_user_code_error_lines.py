@@ -313,7 +313,7 @@ async def failing_reply(app_path, data, operation, kinds):
 
 
 def logged_failures(data):
-    (path,) = (data / "logs").glob("*.jsonl")
+    (path,) = set(data.glob("logs/*.jsonl")) - set(data.glob("logs/traffic.*"))
     events = map(json.loads, path.read_text().splitlines())
     return [event for event in events if "traceback" in event]
 
