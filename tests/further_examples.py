@@ -20,6 +20,7 @@ def move(db: Connection, ticket: str, old: list[str], new: str) -> str | None:
 
 class Box(DatabaseService):
     name = "box"
+    transaction_isolation = "SERIALIZABLE"
     commits_last = True
 
     def query_price(self, db: Connection, show: int) -> int | Refused:

@@ -104,9 +104,11 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     ),
     Hazard.LATE_LOCK: HazardEntry(
         HazardScope.SERVICE,
-        "Above `READ COMMITTED`, a handler sends `LOCK TABLE`, but raytx's own queries have "
-        "already fixed the snapshot.",
-        "Lock a row, or use `READ COMMITTED`.",
+        "A handler takes a row or advisory lock on PostgreSQL, and its service names no isolation "
+        "level. Or it sends `LOCK TABLE` above `READ COMMITTED`. Either way, it would read the "
+        "data from before its lock.",
+        "Set `transaction_isolation` to `READ COMMITTED`. For rows that no other program writes, "
+        "`SERIALIZABLE` works with row and advisory locks too.",
     ),
     Hazard.ENDED_SETTING: HazardEntry(
         HazardScope.SERVICE,
@@ -198,7 +200,8 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     Hazard.UNLOCKED_READ: HazardEntry(
         HazardScope.SERVICE,
         "A flow reads rows without a lock and then writes, so two at once can lose an update.",
-        "Use `FOR UPDATE`, a single statement, or `SERIALIZABLE`.",
+        "Use `FOR UPDATE` or a single statement. `SERIALIZABLE` helps only if the flow's "
+        "`transact_` steps are all at one service.",
     ),
     Hazard.UNREVERSED_STEP: HazardEntry(
         HazardScope.SERVICE,

@@ -46,6 +46,7 @@ class Lender:
         checks_reads: whether to look for queries on other connections that miss the flow's writes.
         judge_outside: replaces the checks of a statement that an ORM is about to send on another
             connection. It gets the loan, the ORM's name for the server, the database and the text.
+        names_level: whether the app has chosen the isolation level, and so may take locks.
         rules: the hazards that the app allows.
     """
 
@@ -64,4 +65,5 @@ class Lender:
     confines_handler: bool = False
     checks_reads: bool = True
     judge_outside: Callable[..., None] | None = None
+    names_level: bool = True
     rules: HazardRules = DEFAULT_RULES

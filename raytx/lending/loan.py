@@ -58,7 +58,12 @@ _ENDED_SETTING: Final = (
 _OF_TENANTS: Final = ("search_path", "role", "session_authorization")
 _LATE_LOCK: Final = (
     "LOCK TABLE cannot protect a step at {}, because raytx's own queries have already fixed the "
-    "snapshot: {}, or lock a row instead"
+    "snapshot: {}"
+)
+_UNNAMED_LEVEL: Final = (
+    "a statement takes a lock, itself or through a function or trigger. At the default level, a "
+    "step reads the data from before its locks. Set the service's transaction_isolation to "
+    '"READ COMMITTED" if other programs write these rows, and otherwise to that or "SERIALIZABLE"'
 )
 
 
@@ -330,10 +335,8 @@ class Loan:
 
     def _note(self, borrower: Borrower, effects: Effect, text: str) -> None:
         """Record a statement that is about to be sent, or refuse it."""
-        comes_first = Effect.LOCKS_OUT_WRITERS in effects and not borrower.has_snapshot
-        if comes_first and not (self.is_query or self.isolation.startswith("read ")):
-            advice = self.lender.isolation_advice.format("READ COMMITTED")
-            self.meet(Hazard.LATE_LOCK, _LATE_LOCK.format(self.isolation.upper(), advice))
+        if not (self.is_query or self.isolation.startswith("read ")):
+            self._check_locks(borrower, effects, text)
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
         borrower.is_read_only |= Effect.SETS_READ_ONLY in effects
@@ -350,6 +353,14 @@ class Loan:
         borrower.only_inserts &= Effect.WRITES not in effects or Effect.ONLY_INSERTS in effects
         if self.settings and not effects & Effect.SETS:
             self._check_settings(self.settings, borrower, effects)
+
+    def _check_locks(self, borrower: Borrower, effects: Effect, text: str) -> None:
+        """The snapshot is older than any lock, and so lacks the writes of the previous holder."""
+        if Effect.LOCKS_OUT_WRITERS in effects and not borrower.has_snapshot:
+            advice = self.lender.isolation_advice.format("READ COMMITTED")
+            self.meet(Hazard.LATE_LOCK, _LATE_LOCK.format(self.isolation.upper(), advice))
+        if not self.lender.names_level and self.mentioned.may_lock(text, effects):
+            self.meet(Hazard.LATE_LOCK, _UNNAMED_LEVEL)
 
     def _check_settings(
         self, settings: SharedSettings, borrower: Borrower, effects: Effect

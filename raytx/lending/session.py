@@ -160,6 +160,8 @@ class LentSession:
         link = self.link
         mentions = self._usual_mentions
         mentions.note_schema(link)
+        if not self.lender.names_level:
+            mentions.note_indirect_locks(link)
         opened = settings = mentions.settings_of(link)
         self._restore = f"{RESET}; {statement_for(opened, is_local=False)}"
         if isolation := link.set_up(mentions.note):

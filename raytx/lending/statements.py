@@ -34,6 +34,7 @@ class Effect(Flag):
 _CACHED_CHARS_MAX: Final = 2_000
 _NO_CODE: Final = re.compile(r"""'[^']*'|("[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 _FRAGMENT: Final = re.compile(r"""SQL\((['"])(.*?)\1\)""")
+_ADVISORY: Final = re.compile(r"pg_(?:try_)?advisory_", re.IGNORECASE)
 _CALL: Final = re.compile(r'(\w+)"?\s*\(')
 # A statement begins at one of these places, also in the body of a function.
 _START: Final = r"(?:^|;|\$|\b(?:begin|then|else|loop)\s)\s*"
@@ -96,6 +97,11 @@ def calls_in(text: str) -> set[str]:
     return set(_CALL.findall(text.lower()))
 
 
+def words_in(text: str) -> set[str]:
+    """Return the words that may name the tables which a statement uses."""
+    return set(re.findall(r"\w+", text.lower()))
+
+
 def fired_names(text: str) -> set[str]:
     """Return the words that may name the constraints which some SQL makes immediate."""
     return set(re.findall(r"[\w$]+", " ".join(_FIRING.findall(text.lower()))))
@@ -111,7 +117,7 @@ def _read(text: str) -> tuple[Effect, tuple[str, ...]]:
     """Return the effects, and the last argument of each `set_config`."""
     code = code_of(text)
     # A lock that is missed would be released too early, so even a quoted name counts.
-    effects = Effect.LOCKS | Effect.LOCKS_ADVISORY if "_advisory_" in text.lower() else Effect.NONE
+    effects = Effect.LOCKS | Effect.LOCKS_ADVISORY if _ADVISORY.search(text) else Effect.NONE
     for effect, test in _TESTS:
         if test(code):
             effects |= effect

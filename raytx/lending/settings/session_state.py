@@ -15,7 +15,7 @@ from typing import Final
 
 from ..link import Link
 from ..savepoints.own_sql import literal
-from ..statements import Effect, calls_in, effects_of, fired_names, text_of
+from ..statements import Effect, calls_in, effects_of, fired_names, text_of, words_in
 
 Settings = Mapping[str, str]
 # None stands for a setting's default.
@@ -38,6 +38,18 @@ FROM pg_policy, LATERAL (VALUES (polqual), (polwithcheck)) rules(rule) WHERE rul
 UNION SELECT '', pg_get_expr(adbin, 0) FROM pg_attrdef WHERE adbin{_READS_SETTING}
 UNION SELECT '', pg_get_ruledef(oid) FROM pg_rewrite
 WHERE oid >= 16384 AND ev_action{_READS_SETTING}"""  # noqa: S608 - only constants
+# The functions that lead to some given ones, and the tables whose triggers do.
+_LEADING_TO: Final = """
+WITH RECURSIVE uses(name, code) AS (
+    SELECT proname, CASE prosrc WHEN '' THEN pg_get_functiondef(oid) ELSE prosrc END
+    FROM pg_proc WHERE oid >= 16384
+    UNION ALL SELECT relname, proname::text FROM pg_trigger
+    JOIN pg_class ON pg_class.oid = tgrelid JOIN pg_proc ON pg_proc.oid = tgfoid
+), found(name) AS (
+    SELECT unnest(ARRAY[{names}]) COLLATE "C"
+    UNION SELECT lower(uses.name) FROM uses,
+    regexp_split_to_table(lower(code), '[^[:alnum:]_]+') word JOIN found ON found.name = word
+) SELECT name FROM found"""
 # The role comes last, because it may lack the right to change the other settings.
 _SETTINGS: Final = """
 SELECT name, current_setting(name) FROM pg_settings
@@ -84,6 +96,8 @@ class Mentions:
         self._functions: dict[str, Effect] = {}
         self._fired_by: dict[str, set[str]] = {}
         self.fired: set[str] = set()
+        # The functions that take a lock, even through others, and the tables whose triggers do.
+        self._locking: set[str] = set()
         # Names that belong to no writing function. All copies of this object share them.
         self._harmless: set[str] = set()
 
@@ -123,6 +137,18 @@ class Mentions:
                 fired.setdefault(name, set()).update(names)
         self._functions = found
         self._fired_by = fired
+
+    def note_indirect_locks(self, link: Link) -> None:
+        """Follow the locking functions that `note_schema` has found to their callers."""
+        names = [name for name, effects in self._functions.items() if Effect.LOCKS in effects]
+        if names:
+            rows = link.rows(_LEADING_TO.format(names=", ".join(map(literal, names))))
+            self._locking = {name for (name,) in rows}
+
+    def may_lock(self, text: str, effects: Effect) -> bool:
+        """Whether a statement, or a function or trigger that it runs, takes an explicit lock."""
+        names_in = words_in if Effect.WRITES in effects else calls_in
+        return Effect.LOCKS in effects or bool(self._locking and self._locking & names_in(text))
 
     def only_reads(self, link: Link, queries: set[str]) -> bool:
         """Like the function, but misses a writing function that is newer than the connection."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Final
 
-from raytx.actors.runtime.databases.attributes import settings_outlast_commits_of
+from raytx.actors.runtime.databases.attributes import isolation_of, settings_outlast_commits_of
 from raytx.hazards.rules import HazardRules
 from raytx.lending.escapes import watch_engines
 from raytx.lending.lender import KeyChecks, Lender
@@ -32,8 +32,12 @@ SQL_SERVICE: Final = replace(
 
 
 def lender_of(service: object, rules: HazardRules) -> Lender:
-    outlast = settings_outlast_commits_of(service)
-    return replace(SERVICE, settings_outlast_commits=outlast, rules=rules)
+    return replace(
+        SERVICE,
+        names_level=bool(isolation_of(service)),
+        settings_outlast_commits=settings_outlast_commits_of(service),
+        rules=rules,
+    )
 
 
 def watch_connections() -> None:
