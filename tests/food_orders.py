@@ -27,6 +27,7 @@ class PricedOrder(FoodOrder):
 
 class OrderRows(DatabaseService):
     name = "orders"
+    transaction_isolation = "SERIALIZABLE"
 
     def transact_save(self, db: Connection, order: PricedOrder) -> None:
         db.execute("INSERT INTO orders VALUES (%s, %s, 'PENDING')", [order.id, order.cents])

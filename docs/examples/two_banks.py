@@ -16,6 +16,8 @@ class Transfer(BaseModel):
 
 
 class Bank(DatabaseService):
+    transaction_isolation = "READ COMMITTED"
+
     def __init__(self, name: str) -> None:
         self.name = name
         super().__init__()

@@ -141,7 +141,7 @@ class BanksRig(ExitStack):
         async def run(tx: Tx, script: Script):
             return await self.functions[script.name](tx, *script.arguments)
 
-        services = [self.east, self.west, self.cards, self.points]
+        services = list(filter(None, [self.east, self.west, self.cards, self.points]))
         flow = Flow(
             name="run",
             input=Script,

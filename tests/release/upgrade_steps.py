@@ -28,7 +28,10 @@ def upgraded_names(names: dict[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_database_services(folder: Path) -> None:
-    """Make each service in a folder's code, templates and pages name the level and the protocol that it has had."""
+    """Make each service in a folder's code, templates and pages name the level and the protocol that it has had.
+
+    That also covers the services that take locks, or share a flow with another store.
+    """
     for pattern in ("*.py", "*.py.tmpl", "*.md"):
         for file in folder.rglob(pattern):
             source = file.read_text()

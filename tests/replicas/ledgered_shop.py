@@ -19,6 +19,7 @@ class Bank(WebService):
 
 class Books(DatabaseService):
     name = "books"
+    transaction_isolation = "SERIALIZABLE"
     commits_last = False
 
     def transact_enter(self, db: Connection, order: Order) -> None:

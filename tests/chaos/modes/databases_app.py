@@ -18,6 +18,8 @@ ON CONFLICT (key) DO UPDATE SET items = lists.items || excluded.items RETURNING 
 
 
 class SqlLists(DatabaseService):
+    transaction_isolation = "SERIALIZABLE"
+
     def __init__(self, name: str, workers: int = 1) -> None:
         self.name = name
         self.workers = workers

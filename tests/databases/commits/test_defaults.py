@@ -12,6 +12,7 @@ from psycopg import Connection
 from pydantic import BaseModel
 from sqlalchemy import create_engine
 
+from databases.banks import Points
 from databases.dialects import new_database, sql
 from polling import WAIT_S
 from raytx import (
@@ -23,7 +24,11 @@ from raytx import (
     Refused,
     RetryPolicy,
     Service,
+    Subflow,
+    Turns,
     Tx,
+    Web,
+    WebService,
     connect,
 )
 from raytx.actors.runtime.databases.port import SpecialCase
@@ -38,6 +43,7 @@ CREATE TABLE purses (id int PRIMARY KEY, cents int NOT NULL);
 INSERT INTO purses SELECT generate_series(0, 31), 3000;
 ANALYZE purses"""
 READ_COMMITTED = {"transaction_isolation": "READ COMMITTED"}
+SERIALIZABLE = {"transaction_isolation": "SERIALIZABLE"}
 
 
 class Debit(BaseModel):
@@ -161,7 +167,7 @@ def test_the_feed_lists_the_changes_to_a_row_in_their_order(url, tmp_path):
     ],
 )
 def test_only_a_single_database_commits_last_by_default(url, tmp_path, own, others, voters):
-    app = app_of(Purses(url, **own), *(Purses(url, **other) for other in others))
+    app = app_of(*(Purses(url, **SERIALIZABLE, **one) for one in (own, *others)))
     assert [name for name in app.databases if needs_votes(app, name)] == voters
     if voters:
         with pytest.raises(DefiniteError, match="'purses' needs prepared transactions"):
@@ -180,6 +186,51 @@ def test_a_service_with_an_engine_must_name_its_level():
     with pytest.raises(DefiniteError, match=r"transaction_isolation must be set.*READ COMMITTED"):
         app_of(Purses(engine=engine))
     assert app_of(Purses(engine=engine, **READ_COMMITTED)).databases
+
+
+class Site(WebService):
+    name = "site"
+
+    def transact_post(self, web: Web, number: int) -> None: ...
+
+
+class Notes(DatabaseService):
+    name = "notes"
+    rollback_note = None
+
+    def prepare_note(self, db: Connection, number: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    "other", [Purses(name="more", **READ_COMMITTED), Points(), Site()], ids=lambda one: one.name
+)
+def test_a_database_that_shares_a_flow_with_another_store_must_name_its_level(other):
+    with pytest.raises(
+        DefiniteError, match=rf"transaction_isolation .*'pay'.*'purses'.*'{other.name}'.*need locks"
+    ):
+        app_of(Purses(), other)
+    for level in (READ_COMMITTED, SERIALIZABLE):
+        assert app_of(Purses(**level), other).databases
+    assert App(flows=app_of(Purses()).flows, extra_services=[other]).databases
+
+
+def test_turns_direct_steps_and_subflows_are_no_stores_of_the_flow():
+    async def earn(tx: Tx, debit: Debit) -> None: ...
+
+    earning = Subflow(do=Flow(name="earn", input=Debit, run=earn, services=[Points()]), undo=None)
+    assert set(app_of(Purses(), Turns(), Notes(), earning).databases) == {"purses", "notes"}
+
+
+def test_the_flow_of_a_subflow_needs_the_level_too():
+    async def earn(tx: Tx, debit: Debit) -> None: ...
+
+    with pytest.raises(DefiniteError, match=r"transaction_isolation .*'earn'"):
+        app_of(
+            Subflow(
+                do=Flow(name="earn", input=Debit, run=earn, services=[Purses(), Points()]),
+                undo=None,
+            )
+        )
 
 
 def deploy(data, *databases):
@@ -211,9 +262,10 @@ def test_a_deploy_changes_neither_level_nor_protocol_through_a_default(server, t
         deploy(tmp_path, Purses(url))
     deploy(tmp_path, Purses(url, transaction_isolation="SERIALIZABLE"))
     deploy(tmp_path, Purses(url))
+    more = Purses(other, name="more", **SERIALIZABLE)
     with pytest.raises(DefiniteError, match="'purses' would begin to use prepared transactions"):
-        deploy(tmp_path, Purses(url), Purses(other, name="more"))
-    deploy(tmp_path, Purses(url, commits_last=True), Purses(other, name="more"))
+        deploy(tmp_path, Purses(url, **SERIALIZABLE), more)
+    deploy(tmp_path, Purses(url, commits_last=True, **SERIALIZABLE), more)
 
 
 @pytest.mark.parametrize("has_terms", [True, False])

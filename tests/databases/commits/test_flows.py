@@ -219,6 +219,7 @@ def test_the_default_level_of_a_database_does_not_apply(rig, named, of_database,
         return await tx.step("east.run", ["SHOW transaction_isolation"])
 
     rig.east.transaction_isolation = named
+    rig.west = rig.points = None
     rig.east.url += f"&options=-cdefault_transaction_isolation%3D{of_database}"
     assert rig.run(order).value == level
 

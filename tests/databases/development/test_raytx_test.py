@@ -74,7 +74,6 @@ def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
     ("level", "statement", "is_noted"),
     [
         ("SERIALIZABLE", NEW_ID, True),
-        (None, NEW_ID, True),
         ("SERIALIZABLE", "SELECT 1", False),
         ("READ COMMITTED", NEW_ID, False),
     ],

@@ -15,7 +15,19 @@ from sqlalchemy.orm import Session
 
 from databases.stacks import DRIVERS, new_engine
 from django_setup import set_up_django
-from raytx import App, DatabaseService, DjangoService, Flow, Refused, Subflow, Tx, Web, WebService
+from raytx import (
+    App,
+    DatabaseService,
+    DjangoService,
+    Flow,
+    Refused,
+    SerializableService,
+    State,
+    Subflow,
+    Tx,
+    Web,
+    WebService,
+)
 from raytx.hazards.rules import hazard_in
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.values.codec import encode_plain
@@ -36,6 +48,7 @@ WRITE = "UPDATE courses SET free = :seen - 1 WHERE id = :course"
 TAKE = "UPDATE courses SET free = free - 1 WHERE id = :course"
 SEAT = "INSERT INTO seats (course, pupil, token, at) VALUES (:course, :pupil, :token, now())"
 IS_EMPTY = "SELECT 1 - count(*) FROM seats WHERE course = :course"
+CLOSE = "UPDATE courses SET free = 0 WHERE id = :course"
 ONLY_ONCE = "DO $$ BEGIN EXECUTE 'CREATE ' || 'ROLE teacher'; END $$"
 
 
@@ -92,11 +105,11 @@ def check(request, tmp_path, monkeypatch):
     postgres, mysql = (None, url) if request.param == "mysql" else (find_url(url), "")
     (tmp_path / "school.sql").write_text(SCHEMA)
 
-    def run(flow, schema=None):
+    def run(flow, schema=None, others=()):
         if schema:
             (tmp_path / "school.sql").write_text(schema)
         monkeypatch.setitem(sys.modules, "school_app", module := ModuleType("school_app"))
-        module.app = App(flows=[flow])
+        module.app = App(flows=[flow, *others])
         servers = {"postgres": postgres, "mysql": mysql, "schema": tmp_path}
         return run_all(CheckPlan("school_app:app", parts=("contract",), **servers)).contracts
 
@@ -176,6 +189,71 @@ def test_a_lock_in_one_database_can_protect_another(check, tmp_path, steps, haza
 
     (tmp_path / "office.sql").write_text(SCHEMA)
     assert hazards_of(check(enrol)) == hazard
+
+
+class Register(SerializableService):
+    """Stands for `Office`, with state in raytx."""
+
+    name = "office"
+
+    def transact_run(self, state: State, request: tuple[list[str], Enrolment]) -> Refused | None:
+        if request[0] == [CLOSE]:
+            state["is_closed"] = True
+            return None
+        return Refused("FULL") if state.get("is_closed") else None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize(
+    ("kind", "level", "locks"),
+    [
+        (Office, "SERIALIZABLE", False),
+        (Office, "READ COMMITTED", False),
+        (Register, "SERIALIZABLE", False),
+        (Office, "READ COMMITTED", True),
+    ],
+)
+def test_flows_across_stores_need_locks_at_every_level(check, tmp_path, kind, level, locks):
+    services = [
+        type("Isolated", (one,), {"transaction_isolation": level})() for one in (kind, School)
+    ]
+    lock = [f"{READ} FOR UPDATE"] if locks else []
+
+    @Flow.define(services=services, example=example)
+    async def enrol(tx: Tx, enrolment: Enrolment) -> None:
+        await tx.step("office.run", (lock or [READ], enrolment))
+        await tx.step("school.run", ([*lock, SEAT], enrolment))
+
+    @Flow.define(services=services, example=example)
+    async def close(tx: Tx, enrolment: Enrolment) -> None:
+        await tx.step("school.run", ([*lock, IS_EMPTY], enrolment))
+        await tx.step("office.run", ([CLOSE], enrolment))
+
+    (tmp_path / "office.sql").write_text(SCHEMA)
+    reports = check(enrol, others=[close])
+    assert set(hazards_of(reports).split()) == (set() if locks else {"unlocked_read"})
+    for warning in (text for report in reports for text in report.warnings):
+        assert "across stores" in warning
+        assert "SERIALIZABLE" not in warning
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+def test_a_read_across_stores_that_fits_either_serial_order_is_no_warning(check, tmp_path):
+    services = [Office(), School()]
+
+    @Flow.define(services=services, example=example)
+    async def enrol(tx: Tx, enrolment: Enrolment) -> None:
+        for name, statement in [("office", READ), *[("school", SEAT)] * 3]:
+            await tx.step(f"{name}.run", ([statement], enrolment))
+
+    @Flow.define(services=services, example=example)
+    async def close(tx: Tx, enrolment: Enrolment) -> None:
+        await tx.step("office.run", ([CLOSE], enrolment))
+
+    (tmp_path / "office.sql").write_text(SCHEMA)
+    assert hazards_of(check(enrol, others=[close])) == ""
 
 
 @pytest.mark.slow

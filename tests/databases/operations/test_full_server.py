@@ -23,6 +23,8 @@ ORDERS = 5
 
 
 class Notes(DatabaseService):
+    transaction_isolation = "SERIALIZABLE"
+
     def __init__(self, name, url):
         self.name = name
         self.commits_last = name == "first"

@@ -66,6 +66,7 @@ class OpenShop(Shop):
 
 class Tables(DatabaseService):
     name = "tables"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_buy(self, db, how: str) -> None: ...
 

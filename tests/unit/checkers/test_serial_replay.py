@@ -273,6 +273,7 @@ def test_a_log_that_cannot_be_replayed_says_why():
 def test_the_answers_of_sql_steps_come_from_the_log(total, found):
     class Orders(DatabaseService):
         name = "orders"
+        transaction_isolation = "SERIALIZABLE"
 
         def transact_insert(self, db, request: Number) -> Number:
             raise AssertionError("an SQL step is not replayed")

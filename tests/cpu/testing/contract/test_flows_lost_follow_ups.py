@@ -15,6 +15,7 @@ class Ticket(BaseModel):
 
 class Box(DatabaseService):
     name = "box"
+    transaction_isolation = "SERIALIZABLE"
 
     def prepare_open(self, db, seat: int) -> None: ...
 

@@ -11,6 +11,7 @@ from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, f
 
 class Bank(DatabaseService):
     name = "bank"
+    transaction_isolation = "SERIALIZABLE"
     commits_last = True
 
     def transact_pay(self, db: Connection, request: Number) -> Number: ...

@@ -29,6 +29,7 @@ KINDS = ("lock",) * 4 + ("call",) * 4 + ("both", "sleep", "if", "attempt", "atte
 
 class SqlWallet(DatabaseService):
     name = "wallet"
+    transaction_isolation = "SERIALIZABLE"
 
     def transact_add(self, db, request: Number) -> Number: ...
 

@@ -18,6 +18,7 @@ class North(DatabaseService):
     """A "full" step has both handlers, an "undone" one only an undo, and a "kept" one no undo."""
 
     name = "north"
+    transaction_isolation = "SERIALIZABLE"
 
     def prepare_full(self, db: Connection, request: Number) -> Number: ...
     def commit_full(self, db: Connection, request: Number, result: Number) -> None: ...

@@ -12,6 +12,7 @@ from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, f
 
 class Books(DatabaseService):
     name = "wallet"
+    transaction_isolation = "SERIALIZABLE"
 
     def transact_add(self, db: Connection, request: Number) -> Number: ...
 

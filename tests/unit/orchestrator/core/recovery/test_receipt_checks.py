@@ -18,6 +18,7 @@ from unit.orchestrator.core.flows.function_bench import SOON, step
 
 class Stock(DatabaseService):
     name = "stock"
+    transaction_isolation = "SERIALIZABLE"
 
     def transact_take(self, db: Connection, request: Program) -> Program: ...
 
