@@ -172,8 +172,7 @@ class Executions:
             # The service repeats the wound for as long as the older order has no connection.
             inquiry = replace(inquiry, wound=False)
         execution.note_inquiry(inquiry)
-        # The lock row may be left over from before a crash.
-        if execution.expires_ms == NEVER_MS and not (execution.stalled or txn.holds.aside):
+        if execution.expires_ms == NEVER_MS and _shows_locks(txn, inquiry):
             self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
         if inquiry.execution != execution.number:
             return
@@ -353,6 +352,16 @@ def release_command(transaction: str, step: str, epoch: int, execution: int, hel
         held=held.execution,
         unsettled=held.unsettled,
     )
+
+
+def _shows_locks(txn: Transaction, inquiry: Inquiry) -> bool:
+    """Whether a running transaction has locks, which may be left over from before a crash.
+
+    A late inquiry may instead name an execution that this shard has already released.
+    """
+    execution = execution_of(txn)
+    is_released = first_execution(txn.epoch) <= inquiry.execution < execution.number
+    return not (is_released or execution.stalled or txn.holds.aside)
 
 
 def _is_first(execution: Execution) -> bool:

@@ -66,7 +66,8 @@ EXPLANATIONS: Final[Mapping[str, str]] = {
     RuleName.UNFIT_REQUEST: "A service's code cannot handle the request.",
     RuleName.OUTAGE: "A service, its provider or its disk is unavailable.",
     RuleName.DEADLINE: "A step was still stuck when the order's deadline passed.",
-    RuleName.LOCK_LIMIT: "A step was still stuck when the order had kept its locks for 60 s.",
+    RuleName.LOCK_LIMIT: "A step was still stuck or queued when the order had kept its locks for "
+    "60 s.",
     RuleName.TOO_MANY_CALLS: "The flow has reached a limit on calls under new keys.",
     RuleName.CHANGED_DATA: "A rerun has changed a request, and the call could not be replaced.",
     RuleName.MISSING_VERSION: "The deployed app lacks this version of the flow.",

@@ -2,11 +2,14 @@
 
 from datetime import timedelta
 
+import pytest
 from psycopg import Connection
 
 from raytx import DatabaseService
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.limits import LOCK_MS_MAX
+from raytx.orchestrator.wire.messages import A_CONNECTION, Inquiry, Kind, LockWait, Status
+from raytx.orchestrator.wire.records import Decision
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of, stock, take
 
 
@@ -61,3 +64,61 @@ def test_a_timeout_names_the_cause_of_the_latest_rerun():
     bench.tick(31_000)
     assert bench.said(caller) == ("ABORTED", "E_TIMEOUT")
     assert bench.answers[caller].message.endswith("run again because of: the server is gone")
+
+
+class QueueBench(FlowBench):
+    """The step "queued" waits behind another flow for a connection while `is_queued`."""
+
+    def __init__(self, *steps: str, **fields: int) -> None:
+        async def child(tx, number):
+            for name in steps:
+                await tx.step("wallet.add", number, name=name)
+
+        self.is_queued = True
+        super().__init__(flow_of(child, services=[Books()], deadline_ms=10 * LOCK_MS_MAX))
+        self.caller = self.submit(**{name: self.now_ms + ms for name, ms in fields.items()})
+        self.wait(1)
+
+    @property
+    def runs(self):
+        return sorted({one.execution for one in self.sent if one.kind is Kind.PREPARE})
+
+    def ask_about(self, execution, **fields):
+        inquiry = Inquiry(self.id(), "(seal wallet)", 1, execution, **fields)
+        self.run(self.core.wound([inquiry], self.now_ms))
+
+    def _serve(self, command):
+        if command.kind is Kind.PREPARE and command.step == "queued" and self.is_queued:
+            return _reply(command, Status.WORKING, ticket=1, lock=LockWait(A_CONNECTION, "a" * 32))
+        return super()._serve(command)
+
+
+@pytest.mark.parametrize("fields", [{}, {"start_ms": 1}])
+def test_a_late_inquiry_about_a_lost_run_starts_no_time_limit_on_locks(fields):
+    bench = QueueBench("queued", **fields)
+    bench.reply(bench.sent[-1], Status.DOUBTED, message="a conflict", is_stale=True)
+    bench.ask_about(bench.runs[0])
+    bench.tick(3 * LOCK_MS_MAX)
+    assert (bench.marks(), bench.stored().decided, len(bench.runs)) == ([], None, 2)
+
+
+@pytest.mark.parametrize("slow_steps", [set(), {"queued"}])
+def test_started_work_that_only_queues_frees_its_locks_at_the_limit_and_is_not_parked(slow_steps):
+    bench = QueueBench("insert", "queued", start_ms=1)
+    bench.tick(LOCK_MS_MAX - 1_500)
+    # On an overloaded machine, a reminder may be unanswered at the limit.
+    bench.silent = slow_steps
+    bench.tick(2_000)
+    bench.silent = set()
+    bench.tick(LOCK_MS_MAX + 500)
+    assert (bench.marks(), len(bench.runs)) == ([], 3)
+    assert [one.execution for one in bench.sent if one.kind is Kind.ROLLBACK][-1] == bench.runs[1]
+    bench.is_queued = False
+    bench.tick(LOCK_MS_MAX // 2)
+    assert bench.stored().decided.decision is Decision.COMMIT
+
+
+def test_an_order_with_a_caller_still_aborts_at_the_limit_in_a_queue():
+    bench = QueueBench("insert", "queued")
+    bench.tick(LOCK_MS_MAX + 1_000)
+    assert bench.said(bench.caller) == ("ABORTED", "E_TIMEOUT")
