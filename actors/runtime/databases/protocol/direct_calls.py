@@ -212,7 +212,7 @@ class DirectCall:
                     Answer(result=b"", code=str(failure.code), message=failure.message)
                 )
             )
-        elif self._entry.has_lost and rules.reruns_at_once(self._entry.lost_runs + 1):
+        elif self._entry.has_lost and rules.reruns_at_once(self._entry.lost.runs + 1):
             self.give_way()
         elif failure.cause in jobs.CONFLICTS:
             self._reply(Status.NOT_YET, "", failure.message)

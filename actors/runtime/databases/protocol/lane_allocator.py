@@ -82,11 +82,14 @@ class LaneAllocator:
             self._core.end_wait(entry)
             entry.lane = self._free.pop()
             entry.lane_ms = self._core.now_ms
+            entry.commits_before = self.queue.lines.commits
             self.by_lane[entry.lane] = entry
             self._core.begin(entry)
 
     def release(self, lane: int) -> None:
-        if self.by_lane.pop(lane, None):
+        if entry := self.by_lane.pop(lane, None):
+            if entry.may_have_committed:
+                self.queue.lines.commits += 1
             self._free.append(lane)
             self.grant()
 

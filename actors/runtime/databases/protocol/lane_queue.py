@@ -5,7 +5,7 @@ The oldest flow goes first, with these exceptions:
 - Work without a caller gets only one in `SHARE` lanes that come free while others are waiting, and
   always leaves as large a share of all lanes to those others.
 - A flow that has lost a serialization conflict first waits for its turn; see `RerunLines`.
-- If it keeps losing to new flows, or its calls keep being replaced, it runs *alone*.
+- If it keeps losing, has lost much work, or its calls keep being replaced, it runs *alone*.
 - A flow that one more crash would put in quarantine runs alone too, so that the crash is its own.
 - Flows that wait for a stuck or popular row are limited by `Crowds`.
 """
@@ -29,7 +29,8 @@ from raytx.orchestrator.wire.messages import A_ROW
 # among all. The first rerun keeps nobody out, or rare conflicts would slow a busy service down.
 ALONE_IN_KIND = 2
 ALONE = 3
-# A flow that has had its lane for this long keeps nobody out, because its call may hang.
+# A flow that has had its lane for this long keeps nobody out, because its call may hang. Only the
+# rerun of a long step goes on doing so, for as long as it works in this database.
 ALONE_MS_MAX: Final = 5_000
 
 _Heap = list[tuple[tuple[int, str, str], int, SqlEntry]]
@@ -76,7 +77,7 @@ class LaneQueue:
         # A flow that has already cost a call is finishing an order, with or without a caller.
         # One that must run alone has to keep new orders out, which only the first queue can do.
         may_wait = entry.has_no_caller and not (
-            entry.has_called or entry.lost_runs or _level(entry)
+            entry.has_called or entry.lost.runs or _level(entry)
         )
         heappush(self._last if may_wait else self._first, (entry.age, entry.ticket, entry))
 
@@ -130,7 +131,7 @@ class LaneQueue:
                 continue
             if self._ahead_of(entry):
                 passed_over.append(queued)
-            elif rivals.exclude(entry):
+            elif rivals.exclude(entry) and not self._has_other_lane(entry):
                 passed_over.append(queued)
                 if _level(entry) >= ALONE_IN_KIND:
                     rivals.add(entry)
@@ -139,6 +140,11 @@ class LaneQueue:
         for queued in passed_over:
             heappush(heap, queued)
         return found
+
+    def _has_other_lane(self, entry: SqlEntry) -> bool:
+        """A direct step of a running flow is never kept out, since others await that flow's end."""
+        own = (one for one in self._running if one.transaction == entry.transaction)
+        return any(map(self._is_live, own))
 
     def _keeping_out(self, entry: SqlEntry, now_ms: int) -> list[SqlEntry]:
         """Return the running entries because of which an entry could not use a free lane."""
@@ -161,7 +167,19 @@ class LaneQueue:
         return found if len(found) >= self._lanes_max - max(self._lanes_max // SHARE, 1) else []
 
     def _recent(self, now_ms: int) -> Iterator[SqlEntry]:
-        return (entry for entry in self._running if now_ms - entry.lane_ms < ALONE_MS_MAX)
+        return (
+            entry
+            for entry in self._running
+            if now_ms - entry.lane_ms < ALONE_MS_MAX or self._is_long_rerun(entry, now_ms)
+        )
+
+    def _is_long_rerun(self, entry: SqlEntry, now_ms: int) -> bool:
+        """Whether a loser is still working here. It could never win if the others came back."""
+        if not (rules.keeps_all_out(entry.lost) and self._is_live(entry)):
+            return False
+        if entry.busy_ms is None:
+            return now_ms - (entry.idle_ms or 0) < ALONE_MS_MAX
+        return entry.lock is None
 
 
 def _is_on_trial(entry: SqlEntry) -> bool:
@@ -169,9 +187,9 @@ def _is_on_trial(entry: SqlEntry) -> bool:
 
 
 def _level(entry: SqlEntry) -> int:
-    if _is_on_trial(entry):
+    if _is_on_trial(entry) or rules.keeps_all_out(entry.lost):
         return ALONE
-    return max(entry.lost_calls, ALONE_IN_KIND if rules.reruns_alone(entry.lost_runs) else 0)
+    return max(entry.lost_calls, ALONE_IN_KIND if rules.reruns_alone(entry.lost.runs) else 0)
 
 
 class _Rivals:

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
 from raytx.actors.runtime.databases.protocol.entries import LineName, SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
+from raytx.orchestrator.core.policy.services import Losses
 
 # A rerun that has taken this long keeps nobody waiting, because its call may hang.
 TURN_MS_MAX: Final = 5_000
@@ -42,10 +43,10 @@ def note_wait(waiter: SqlEntry, holder: SqlEntry, now_ms: int) -> None:
 
 
 class _Loss(NamedTuple):
-    """A flow's latest conflict. `runs` is the number of runs that it has lost in a row."""
+    """The line of a flow's latest conflict, and all that it has lost in a row."""
 
     line: LineName
-    runs: int
+    lost: Losses
 
 
 class _Turn(NamedTuple):
@@ -105,9 +106,13 @@ class RerunLines:
 
     Losers of a popular row thus never delay a flow that PostgreSQL has cancelled as a precaution.
     `running` is a live view of the entries that have lanes.
+
+    Attributes:
+        commits: how many entries have given their lanes back after what may have been a commit.
     """
 
     def __init__(self, running: Collection[SqlEntry], is_live: Callable[[SqlEntry], bool]) -> None:
+        self.commits = 0
         self._running = running
         self._is_live = is_live
         self._losses: dict[str, _Loss] = {}
@@ -117,7 +122,12 @@ class RerunLines:
         work = entry.next_message
         has_called = work is not None and work.command.has_called
         name = LineName(entry.kind, cause, entry.slow_row, has_called)
-        self._losses[entry.transaction] = _Loss(name, entry.lost_runs + 1)
+        lost = Losses(
+            runs=entry.lost.runs + 1,
+            work_ms=entry.lost.work_ms + entry.work_ms,
+            to_outsiders=entry.lost.to_outsiders + (0 if self._has_rival(entry) else 1),
+        )
+        self._losses[entry.transaction] = _Loss(name, lost)
         if len(self._losses) > LOSERS_MAX:
             del self._losses[next(iter(self._losses))]
         entry.has_lost = True
@@ -125,15 +135,15 @@ class RerunLines:
     def lost_runs_of(self, transaction: str) -> int:
         """Count the runs that a flow has lost since it last committed here."""
         loss = self._losses.get(transaction)
-        return loss.runs if loss else 0
+        return loss.lost.runs if loss else 0
 
     def admit(self, entry: SqlEntry) -> bool:
         """Put an entry in its line if it follows a lost run, and return whether it does."""
         loss = self._losses.get(entry.transaction)
         # An entry that has already had its turn comes again if its lane got no connection.
-        if loss is None or entry.lost_runs:
+        if loss is None or entry.lost.runs:
             return False
-        entry.lost_runs = loss.runs
+        entry.lost = loss.lost
         entry.line = loss.line
         entry.slow_row = loss.line.slow_row
         self._lines.setdefault(loss.line, _Line(_turn_ms_max(loss.line))).add(entry)
@@ -163,6 +173,11 @@ class RerunLines:
         """Return the running entries for whose end an entry is waiting in a line."""
         turns = self._lines[entry.line].recent(now_ms) if entry.line else []
         return [one for one in turns if one in self._running]
+
+    def _has_rival(self, entry: SqlEntry) -> bool:
+        """Whether another entry may have committed since this one began."""
+        others = (one for one in self._running if one is not entry)
+        return self.commits > entry.commits_before or any(one.may_have_committed for one in others)
 
     def _end_turn(self, line: _Line, entry: SqlEntry) -> None:
         """A flow that neither wins nor loses stays a loser, as when it must replace a call."""

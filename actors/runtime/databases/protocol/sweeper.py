@@ -247,7 +247,7 @@ class Sweeper:
             any_of = _names_behind(owners.get(one, one) for one in with_workers)
             lock = LockWait(key, _name_of(owners.get(root, root)), any_of if with_workers else ())
             if entry.lock != lock:
-                entry.lock = lock
+                entry.note_lock(lock, core.now_ms)
                 core.report(entry)
             for other in filter(None, map(owners.get, ahead)):
                 # Outside a cycle, a session that waits too will move on when the root does.
