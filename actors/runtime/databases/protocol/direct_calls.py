@@ -206,13 +206,14 @@ class DirectCall:
 
     def fail(self, failure: Failure) -> None:
         is_final = self.kind is Kind.PREPARE and failure.cause in _PERMANENT
+        has_lost = failure.cause in jobs.NOT_SERIALIZABLE
         if is_final and rules.refuses_after_permanent_error(self._work.command):
             self._store(
                 self._blank.answered(
                     Answer(result=b"", code=str(failure.code), message=failure.message)
                 )
             )
-        elif self._entry.has_lost and rules.reruns_at_once(self._entry.lost.runs + 1):
+        elif has_lost and rules.reruns_at_once(self._entry.lost.runs + 1):
             self.give_way()
         elif failure.cause in jobs.CONFLICTS:
             self._reply(Status.NOT_YET, "", failure.message)

@@ -131,6 +131,14 @@ def without_slot(text: str) -> Failure:
     return Failure(FailureCause.CONFLICT, ErrorCode.UNAVAILABLE, clipped(message))
 
 
+def behind_outsiders(service: str, text: str) -> str:
+    return clipped(
+        f"another program or service keeps changing the rows that {service!r} needs ({text}). Set "
+        'the service\'s transaction_isolation to "READ COMMITTED", at which a step waits for such '
+        "writers, and lock each row that a step reads and then changes"
+    )
+
+
 class StepFailedError(Exception):
     """Ends a handler with a failure that its session has already classified."""
 

@@ -9,6 +9,9 @@ rerun which it has overtaken.
 A line may have flows for several rows. Two reruns that overlap and both succeed prove that, and the
 line then lets more of them run at once. A row that changes hands slowly gets a line of its own, so
 that its losers do not delay those of other rows.
+
+A run that loses while no other flow of the service commits has lost to an *outsider*, which is
+another program or service. No line can make that wait; `policy/services` says what follows.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from typing import Final, NamedTuple
 from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
 from raytx.actors.runtime.databases.protocol.entries import LineName, SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
+from raytx.orchestrator.core.policy import services as rules
 from raytx.orchestrator.core.policy.services import Losses
 
 # A rerun that has taken this long keeps nobody waiting, because its call may hang.
@@ -64,6 +68,9 @@ class _Line:
     width: int = 1
     wins: int = 0
     taken: int = 0
+    # What the turns have lost since they last won easily, and how many since the latest win.
+    lost: Losses = field(default_factory=Losses)
+    lost_since_win: int = 0
 
     @property
     def waiting(self) -> int:
@@ -89,7 +96,19 @@ class _Line:
             entry.has_no_caller = False
             self.add(entry)
 
+    def note_loss(self, entry: SqlEntry, to_outsiders: int) -> None:
+        self.lost_since_win += 1
+        self.lost = Losses(
+            runs=self.lost.runs + 1,
+            to_outsiders=self.lost.to_outsiders + to_outsiders,
+            since_ms=self.lost.since_ms if self.lost.runs else entry.lane_ms,
+        )
+
     def note_win(self, turn: _Turn) -> None:
+        # A rare win does not end the line's starvation, because most flows would wait in vain.
+        if self.lost_since_win < rules.LOST_RUNS_TO_ALONE:
+            self.lost = Losses()
+        self.lost_since_win = 0
         has_overlapped = turn.wins_before < self.wins
         self.wins += 1
         is_probe = self.width == 1 and self.wins % PROBE_AFTER == 0
@@ -122,20 +141,34 @@ class RerunLines:
         work = entry.next_message
         has_called = work is not None and work.command.has_called
         name = LineName(entry.kind, cause, entry.slow_row, has_called)
+        to_outsiders = 0 if self._has_rival(entry) else 1
         lost = Losses(
             runs=entry.lost.runs + 1,
             work_ms=entry.lost.work_ms + entry.work_ms,
-            to_outsiders=entry.lost.to_outsiders + (0 if self._has_rival(entry) else 1),
+            to_outsiders=entry.lost.to_outsiders + to_outsiders,
+            since_ms=entry.lost.since_ms if entry.lost.runs > 1 else entry.lane_ms,
         )
+        if line := self._line_of_turn(entry):
+            line.note_loss(entry, to_outsiders)
+            # One flow's proof is enough, or each would keep all others out to get its own.
+            if line.lost.to_outsiders and not lost.to_outsiders:
+                lost = lost._replace(to_outsiders=1)
         self._losses[entry.transaction] = _Loss(name, lost)
         if len(self._losses) > LOSERS_MAX:
             del self._losses[next(iter(self._losses))]
         entry.has_lost = True
 
-    def lost_runs_of(self, transaction: str) -> int:
-        """Count the runs that a flow has lost since it last committed here."""
+    def lost_by(self, transaction: str) -> Losses:
+        """Return what a flow has lost since it last committed here."""
         loss = self._losses.get(transaction)
-        return loss.lost.runs if loss else 0
+        return loss.lost if loss else Losses()
+
+    def is_starved(self, entry: SqlEntry, now_ms: int) -> bool:
+        """Whether a loser cannot win. The flows in a long line need not each find that out."""
+        if rules.is_starved(self.lost_by(entry.transaction), now_ms):
+            return True
+        line = self._line_of_turn(entry)
+        return line is not None and entry.lost.runs > 0 and rules.is_starved(line.lost, now_ms)
 
     def admit(self, entry: SqlEntry) -> bool:
         """Put an entry in its line if it follows a lost run, and return whether it does."""
@@ -173,6 +206,9 @@ class RerunLines:
         """Return the running entries for whose end an entry is waiting in a line."""
         turns = self._lines[entry.line].recent(now_ms) if entry.line else []
         return [one for one in turns if one in self._running]
+
+    def _line_of_turn(self, entry: SqlEntry) -> _Line | None:
+        return next((line for line in self._lines.values() if entry in line.turns), None)
 
     def _has_rival(self, entry: SqlEntry) -> bool:
         """Whether another entry may have committed since this one began."""
