@@ -176,13 +176,12 @@ class Executions:
             self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
         if inquiry.execution != execution.number:
             return
-        if inquiry.wound:
-            self._wounded[txn] = None
-            is_waiting = self._may_give_way(txn) and self.chains.leads_to_waiter(txn, {})
-            if is_waiting and self.spared.take_if_overdue(txn, inquiry):
-                self._yield_to_older(txn)
-                return
-        self.give_way_if_stalled(txn)
+        if inquiry.keeps_predicate_locks:
+            self._free_predicate_locks(txn)
+        elif inquiry.wound:
+            self._on_wound(txn, inquiry)
+        else:
+            self.give_way_if_stalled(txn)
 
     def break_deadlocks(self) -> None:
         """Restart the wounded transactions that may be part of a deadlock, or watch them."""
@@ -292,6 +291,19 @@ class Executions:
             self._call.effects.commands[service].append(
                 release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.holds.part)
             )
+
+    def _free_predicate_locks(self, txn: Transaction) -> None:
+        if self._may_give_way(txn):
+            may_replace_call = execution_of(txn).may_replace_call
+            self._call.enforce(txn, locks.on_full_database(may_replace_call=may_replace_call))
+
+    def _on_wound(self, txn: Transaction, inquiry: Inquiry) -> None:
+        self._wounded[txn] = None
+        is_waiting = self._may_give_way(txn) and self.chains.leads_to_waiter(txn, {})
+        if is_waiting and self.spared.take_if_overdue(txn, inquiry):
+            self._yield_to_older(txn)
+        else:
+            self.give_way_if_stalled(txn)
 
     def _yield_to_older(self, txn: Transaction) -> None:
         execution = execution_of(txn)

@@ -1,6 +1,6 @@
 """When an order gives up its locks for the sake of others, and for how long.
 
-An order gives way in three cases:
+An order gives way in four cases:
 
 - It is *stalled*, and others need its locks: `on_stall`. A step stalls its order while it waits for
   a retry after an error or a pause. A call also does so after `NotYet`, under a rate limit, and
@@ -11,6 +11,7 @@ An order gives way in three cases:
   A flow whose rerun might replace a call is *spared*, unless it is the `victim_of` a deadlock that
   its shard has seen. Some deadlocks cannot be seen, so it also gives way once it `is_overdue`.
 - Its vote rests on an order that is slow to decide: `on_chain_wait`.
+- Its open database transaction has left the others without predicate locks: `on_full_database`.
 
 None of this applies while an order is *frozen*: from the moment when it sends a call after a
 locking step, until that part ends. A flow with SQL steps is frozen only until its next locking
@@ -104,6 +105,11 @@ def on_chain_wait(
     if is_behind_frozen or (is_behind_first and waited_ms >= limit_ms):
         return Rerun(RuleName.SLOW_CHAIN, Caution.ALONE)
     return None
+
+
+def on_full_database(*, may_replace_call: bool) -> Rerun | None:
+    """A service with `frees_rows_in_outages` does not ask, and drops the transaction itself."""
+    return None if may_replace_call else Rerun(RuleName.PREDICATE_LOCKS)
 
 
 def must_pause_for_database(step: StepFacts, code: str, budget: CallBudget) -> bool:

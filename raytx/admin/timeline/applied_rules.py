@@ -44,6 +44,8 @@ EXPLANATIONS: Final[Mapping[str, str]] = {
     "too long.",
     RuleName.DATABASE_OUTAGE: "A database is down or another program has locked a row, so the "
     "order pauses before it repeats its SQL steps.",
+    RuleName.PREDICATE_LOCKS: "The order had kept its database transaction open for so long that "
+    "PostgreSQL ran out of predicate locks for the others.",
     # Reruns that isolation requires.
     RuleName.CHANGED_VOTE: "A step's result has changed, because an order before it has aborted or "
     "run again.",

@@ -1,5 +1,6 @@
 """Classifies PostgreSQL's errors by SQLSTATE, whichever driver has raised them."""
 
+import re
 from typing import Final
 
 from psycopg import Error, IntegrityError, NotSupportedError
@@ -10,6 +11,11 @@ from raytx.lending.drivers import driver_errors as errors
 from raytx.orchestrator.storage.postgres.connection import describe, lacks_room
 
 NO_SLOT: Final = "53200"
+# These causes share their states with others, but come from other functions of the server.
+_BY_FUNCTION: Final = (
+    ("40001", "Serializ", FailureCause.ENTANGLED),
+    (NO_SLOT, "PredicateLock|RWConflict|UnsafeConflict", FailureCause.NO_PREDICATE_LOCK),
+)
 _CAUSES: Final = {"40001": FailureCause.STALE, "40P01": FailureCause.CONFLICT}
 _CASES: Final = {
     "23503": SpecialCase.KEY,
@@ -53,9 +59,9 @@ def _classify(error: Error, state: str) -> tuple[FailureCause, SpecialCase | Non
         if errors.source_of(error) == "ProcessInterrupts":
             return FailureCause.LOCKED, None
         return FailureCause.CONFLICT, SpecialCase.NOWAIT
-    # So do the two kinds of serialization failure.
-    if state == "40001" and "Serializ" in (errors.source_of(error) or ""):
-        return FailureCause.ENTANGLED, None
+    for its_state, functions, cause in _BY_FUNCTION:
+        if state == its_state and re.search(functions, errors.source_of(error) or ""):
+            return cause, None
     usual = FailureCause.INVALID if errors.is_permanent(error) else FailureCause.RAISED
     case = SpecialCase.UNPREPARABLE if isinstance(error, NotSupportedError) else _CASES.get(state)
     return _CAUSES.get(state, usual), case

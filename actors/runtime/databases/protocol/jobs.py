@@ -69,6 +69,8 @@ class FailureCause(Enum):
     INVALID = auto()
     # The request, the result or the whole transaction can never be accepted.
     MISFIT = auto()
+    # The server has no room to note further reads; see `predicate_locks`. The step was undone.
+    NO_PREDICATE_LOCK = auto()
     # A lock timeout. Unless it ended a seal, only its step was undone.
     LOCKED = auto()
     # A serialization failure, because another transaction has changed a row that this one needs.
@@ -97,6 +99,7 @@ KEEPS_TRANSACTION: Final = (
     FailureCause.CONSTRAINT,
     FailureCause.INVALID,
     FailureCause.MISFIT,
+    FailureCause.NO_PREDICATE_LOCK,
 )
 NOT_SERIALIZABLE: Final = (FailureCause.STALE, FailureCause.ENTANGLED)
 CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.CONFLICT, *NOT_SERIALIZABLE)
@@ -129,6 +132,19 @@ def without_slot(text: str) -> Failure:
         "max_prepared_transactions, or lower the services' connections_max"
     )
     return Failure(FailureCause.CONFLICT, ErrorCode.UNAVAILABLE, clipped(message))
+
+
+def without_predicate_lock(text: str) -> Failure:
+    message = (
+        f"its database has run out of predicate locks ({text}): end slow transactions at "
+        "SERIALIZABLE sooner, or raise PostgreSQL's max_pred_locks_per_transaction"
+    )
+    return Failure(
+        FailureCause.NO_PREDICATE_LOCK,
+        ErrorCode.UNAVAILABLE,
+        clipped(message),
+        reason=Reason.PASSING_ERROR,
+    )
 
 
 def behind_outsiders(service: str, text: str) -> str:

@@ -138,9 +138,6 @@ class RerunLines:
         self._lines: dict[LineName, _Line] = {}
 
     def note_loss(self, entry: SqlEntry, cause: FailureCause) -> None:
-        work = entry.next_message
-        has_called = work is not None and work.command.has_called
-        name = LineName(entry.kind, cause, entry.slow_row, has_called)
         to_outsiders = 0 if self._has_rival(entry) else 1
         lost = Losses(
             runs=entry.lost.runs + 1,
@@ -153,10 +150,14 @@ class RerunLines:
             # One flow's proof is enough, or each would keep all others out to get its own.
             if line.lost.to_outsiders and not lost.to_outsiders:
                 lost = lost._replace(to_outsiders=1)
-        self._losses[entry.transaction] = _Loss(name, lost)
-        if len(self._losses) > LOSERS_MAX:
-            del self._losses[next(iter(self._losses))]
+        self._remember(entry, cause, lost)
         entry.has_lost = True
+
+    def note_blame(self, entry: SqlEntry, now_ms: int) -> None:
+        """Count the work of a flow that may have to give way, so that a long step reruns alone."""
+        work_ms = entry.lost.work_ms + entry.work_ms_at(now_ms)
+        lost = entry.lost._replace(runs=entry.lost.runs + 1, work_ms=work_ms)
+        self._remember(entry, FailureCause.NO_PREDICATE_LOCK, lost)
 
     def lost_by(self, transaction: str) -> Losses:
         """Return what a flow has lost since it last committed here."""
@@ -206,6 +207,14 @@ class RerunLines:
         """Return the running entries for whose end an entry is waiting in a line."""
         turns = self._lines[entry.line].recent(now_ms) if entry.line else []
         return [one for one in turns if one in self._running]
+
+    def _remember(self, entry: SqlEntry, cause: FailureCause, lost: Losses) -> None:
+        work = entry.next_message
+        has_called = work is not None and work.command.has_called
+        name = LineName(entry.kind, cause, entry.slow_row, has_called)
+        self._losses[entry.transaction] = _Loss(name, lost)
+        if len(self._losses) > LOSERS_MAX:
+            del self._losses[next(iter(self._losses))]
 
     def _line_of_turn(self, entry: SqlEntry) -> _Line | None:
         return next((line for line in self._lines.values() if entry in line.turns), None)

@@ -13,7 +13,13 @@ from typing import Any, Final
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
-from raytx.actors.runtime.databases.protocol.jobs import Blocker, ExecutionId, Failure, Waits
+from raytx.actors.runtime.databases.protocol.jobs import (
+    Blocker,
+    ExecutionId,
+    Failure,
+    FailureCause,
+    Waits,
+)
 from raytx.actors.runtime.databases.protocol.rerun_lines import note_wait
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, Handled, Work
@@ -89,6 +95,7 @@ class Sweeper:
         core = self._core
         core.effects.replies.extend(core.reruns)
         core.reruns.clear()
+        self._release_blamed()
         slow = [entry for entry in core.entries.values() if self._has_waited(entry, TICK_MS)]
         if queued := [entry for entry in slow if entry.lane is None]:
             self._wait_for_lanes(queued)
@@ -174,6 +181,23 @@ class Sweeper:
             return ""
         subject = f"the database of service {core.service!r}"
         return f"{subject} has not answered for {waited_ms // 1_000} s"
+
+    def _release_blamed(self) -> None:
+        """End the transaction that keeps the server's predicate locks, or ask its shard to."""
+        core = self._core
+        entry = core.blamed
+        core.blamed = None
+        if entry is None or entry.has_seal or not core.is_live(entry):
+            return
+        core.lanes.queue.lines.note_blame(entry, core.now_ms)
+        if not self._frees_rows:
+            # Only the shard knows whether a rerun might replace a call.
+            self._ask_about(entry, keeps_predicate_locks=True)
+        elif entry.next_message is None:
+            core.drop(entry)
+        else:
+            message = "it has kept PostgreSQL from freeing the predicate locks of other orders"
+            core.fail(entry, Failure(FailureCause.CONFLICT, code="", message=message))
 
     def _report_silent(self) -> None:
         """Keep a slow commit, or a long row of quick steps, from looking like a dead service."""
@@ -384,6 +408,7 @@ class Sweeper:
         is_for_lane: bool = False,
         is_moving: bool = False,
         blocks_program: bool = False,
+        keeps_predicate_locks: bool = False,
     ) -> None:
         if entry.call is not None:
             # The call of a direct step ends by itself, and no shard could end it sooner.
@@ -403,6 +428,7 @@ class Sweeper:
                 blocks_program=blocks_program,
                 is_for_connection=is_for_lane,
                 is_moving=is_moving,
+                keeps_predicate_locks=keeps_predicate_locks,
             )
         )
 

@@ -105,7 +105,7 @@ def failure_of_reply(
     """Return None if the handler gets the responses. `is_prepared` is true if the vote exists."""
     match reply.outcome:
         case WebOutcome.CONFLICT if reply.sqlstate == NO_SLOT:
-            return without_slot(redact(reply.message))
+            return _out_of_memory(redact(reply.message))
         case WebOutcome.CONFLICT:
             # Only a real wait is repeated in the same execution, and only if its name is free.
             may_repeat = waited_ms >= envelope.lock_timeout_ms and not is_prepared
@@ -152,6 +152,18 @@ def failure(cause: FailureCause, code: str, message: str, retry_after_ms: int = 
 
 def misfit(message: str) -> StepFailedError:
     return StepFailedError(failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message))
+
+
+def _out_of_memory(text: str) -> Failure:
+    """Only the server's words tell apart the limits that share this state, and only in English."""
+    if "prepared transactions" in text:
+        return without_slot(text)
+    message = (
+        f"its database is out of memory ({text}). At SERIALIZABLE, that usually means predicate "
+        "locks: raise PostgreSQL's max_pred_locks_per_transaction. Otherwise check "
+        "max_locks_per_transaction and max_prepared_transactions"
+    )
+    return failure(FailureCause.CONFLICT, ErrorCode.UNAVAILABLE, message)
 
 
 def _conflict_cause(sqlstate: str, *, may_repeat: bool) -> FailureCause:

@@ -72,16 +72,16 @@ class QueueBench(FlowBench):
     def __init__(self, *steps: str, **fields: int) -> None:
         async def child(tx, number):
             for name in steps:
-                await tx.step("wallet.add", number, name=name)
+                await tx.step("stock.take" if name == "charge" else "wallet.add", number, name=name)
 
         self.is_queued = True
-        super().__init__(flow_of(child, services=[Books()], deadline_ms=10 * LOCK_MS_MAX))
+        super().__init__(flow_of(child, services=[Books(), stock], deadline_ms=10 * LOCK_MS_MAX))
         self.caller = self.submit(**{name: self.now_ms + ms for name, ms in fields.items()})
         self.wait(1)
 
     @property
     def runs(self):
-        return sorted({one.execution for one in self.sent if one.kind is Kind.PREPARE})
+        return sorted({one.execution for one in self.sent if one.kind is Kind.PREPARE} - {0})
 
     def ask_about(self, execution, **fields):
         inquiry = Inquiry(self.id(), "(seal wallet)", 1, execution, **fields)
@@ -122,3 +122,12 @@ def test_an_order_with_a_caller_still_aborts_at_the_limit_in_a_queue():
     bench = QueueBench("insert", "queued")
     bench.tick(LOCK_MS_MAX + 1_000)
     assert bench.said(bench.caller) == ("ABORTED", "E_TIMEOUT")
+
+
+def test_a_flow_that_keeps_the_predicate_locks_runs_again_unless_it_has_called():
+    bench = QueueBench("insert", "queued")
+    bench.ask_about(bench.runs[0], keeps_predicate_locks=True)
+    assert len(bench.runs) == 2
+    called = QueueBench("insert", "charge", "queued")
+    called.ask_about(called.runs[0], keeps_predicate_locks=True)
+    assert len(called.runs) == 1

@@ -8,7 +8,13 @@ LOCK_NOT_AVAILABLE = "55P03"
 SERIALIZATION_FAILURE = "40001"
 
 
-def cause_of(outcome, statuses=(), sqlstate="", *, is_prepared=False, waited_ms=0):
+def cause_of(outcome, statuses=(), sqlstate="", **facts):
+    responses = [wire.WebResponse(status) for status in statuses]
+    failure = failure_of(wire.WebReply(wire.WebOutcome(outcome), "", sqlstate, responses), **facts)
+    return failure and failure.cause.name
+
+
+def failure_of(reply, *, is_prepared=False, waited_ms=0):
     prepare = wire.Prepare(name="", role="", schema="", receipt=("",) * 5)
     request = wire.WebRequest("POST", "/")
     envelope = wire.WebEnvelope(
@@ -19,10 +25,19 @@ def cause_of(outcome, statuses=(), sqlstate="", *, is_prepared=False, waited_ms=
         prepare=prepare,
         requests=[request] * 2,
     )
-    responses = [wire.WebResponse(status) for status in statuses]
-    reply = wire.WebReply(wire.WebOutcome(outcome), "", sqlstate, responses)
-    failure = failure_of_reply(envelope, reply, is_prepared=is_prepared, waited_ms=waited_ms)
-    return failure and failure.cause.name
+    return failure_of_reply(envelope, reply, is_prepared=is_prepared, waited_ms=waited_ms)
+
+
+@pytest.mark.parametrize(
+    ("text", "setting"),
+    [
+        ("maximum number of prepared transactions reached", "max_prepared_transactions"),
+        ("out of shared memory", "max_pred_locks_per_transaction"),
+    ],
+)
+def test_a_lack_of_memory_names_the_setting_to_raise(text, setting):
+    failure = failure_of(wire.WebReply(wire.WebOutcome.CONFLICT, text, "53200", []))
+    assert f"raise PostgreSQL's {setting}" in failure.message
 
 
 @pytest.mark.parametrize(
