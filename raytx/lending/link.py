@@ -26,7 +26,6 @@ Note = Callable[[object, object], object]
 
 # The server's function that warns of a cancelled wait for a synchronous standby.
 STANDBY_WAIT: Final = "SyncRepWaitForLSN"
-_OWN_READ: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
 _STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|[^;])+""")
 
 
@@ -52,12 +51,6 @@ class Link(ABC):
     @abstractmethod
     def rows(self, statements: str) -> list[list[str]]:
         """Run statements, and return the last one's rows as text."""
-
-    def rows_before(self, query: str, statements: str) -> list[list[str]]:
-        """Return a query's rows from a transaction of its own, and then run other statements."""
-        rows = self.rows(f"{_OWN_READ}; {query}")
-        self.rows(f"COMMIT; {statements}")
-        return rows
 
     def begin_statements_with(self, comment: str) -> None:
         """Put a comment, which has no quotes or semicolons, before whatever `rows` sends."""
@@ -142,14 +135,6 @@ class PsycopgLink(Link):
             error = self._psycopg.errors.error_from_result(result)
             raise error if error.sqlstate else OperationalError(str(error))
         return _rows_in(result)
-
-    def rows_before(self, query: str, statements: str) -> list[list[str]]:
-        """Unlike libpq's blocking call, a cursor keeps all results, which saves a round trip."""
-        cursor = self._psycopg.Cursor(self.driver)
-        script = f"{self._comment}{_OWN_READ}; {query}; COMMIT; {statements}"
-        cursor.execute(script.encode(), prepare=False).nextset()
-        assert cursor.pgresult is not None
-        return _rows_in(cursor.pgresult)
 
     @contextmanager
     def noting_cancelled_waits(self, note: Callable[[str], None], /) -> Iterator[None]:
