@@ -209,6 +209,7 @@ class LaneSession(Protocol):
 
     connection: ServerConnection
     deferrables: Any = None
+    turn: jobs.LineTurn | None = None
 
     def begin(
         self, ticket: int, identity: str, limits: Timeouts, isolation: str, /
@@ -231,7 +232,7 @@ class LaneSession(Protocol):
     def undo(self, position: int) -> None: ...
 
     def seal(self, seal: jobs.Seal) -> list[Callable[[], object]]:
-        """Turn the steps into a vote, and return the functions to call after its commit.
+        """LineTurn the steps into a vote, and return the functions to call after its commit.
 
         With `seal.commits`, commit them durably instead.
         """

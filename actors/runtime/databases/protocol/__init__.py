@@ -32,7 +32,7 @@ The other modules are off that path:
 
 - `lost_runs`, `lost_receipts`, `lost_rows`: the log or the database has lost commits.
 - `lane_allocator`, `lane_queue`, `room`, `crowds`: there are fewer lanes than entries.
-- `rerun_lines`: a transaction has lost a serialization conflict.
+- `rerun_lines`, `likely_losers`: a transaction has lost a serialization conflict, or would.
 - `predicate_locks`: a slow flow has made the server run out of memory for the others.
 - `sweeper`: a transaction waits for a row, or has heard nothing from its shard.
 - `direct_calls`, `barriers`, `query_calls`: direct steps and query steps, which have no seal.

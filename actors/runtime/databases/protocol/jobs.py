@@ -182,6 +182,15 @@ class Seal(Wire, frozen=True, tag=True):
         return self.commits and self.receipt.execution > 0
 
 
+class LineTurn(Wire, frozen=True):
+    """Lets a transaction take its snapshot as soon as those with these tickets have committed.
+
+    They must have had a `LineTurn` too. A dialect may ignore this, which only costs reruns.
+    """
+
+    follows: tuple[int, ...]
+
+
 class Begin(Wire, frozen=True, tag=True):
     """Open a transaction whose session is named by the ticket. The result is a `BeginResult`.
 
@@ -193,6 +202,7 @@ class Begin(Wire, frozen=True, tag=True):
         suspended: the result of `Suspend`, if the earlier steps ran on another lane.
         seal: the `Run.seal` of `first`.
         only_connects: whether the step is a query, which opens a transaction of its own.
+        turn: set if the flow has stood in one of the `RerunLines`.
     """
 
     ticket: int
@@ -204,6 +214,7 @@ class Begin(Wire, frozen=True, tag=True):
     suspended: bytes = b""
     seal: Seal | None = None
     only_connects: bool = False
+    turn: LineTurn | None = None
 
     def then(self, result: object) -> "Run | None":
         """Return the job of the first step, unless the core must see this result first."""
@@ -300,7 +311,7 @@ class EraseDecisions(NamedTuple):
 
 
 class MarkCommitted(NamedTuple):
-    """Turn the applied barriers with these identities into committed ones, with this number.
+    """LineTurn the applied barriers with these identities into committed ones, with this number.
 
     The result is the set of the identities that are committed now. A dialect may leave any out.
     """

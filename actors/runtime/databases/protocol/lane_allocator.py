@@ -103,7 +103,7 @@ class LaneAllocator:
             self.room.note_refusal(running)
         self.limit()
         entry.busy_ms = self._core.now_ms
-        self.queue.add(entry)
+        self.queue.add(entry, self._core.now_ms)
         if entry.call is not None:
             entry.call.excuse()
 

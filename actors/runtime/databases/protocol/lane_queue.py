@@ -57,8 +57,8 @@ class LaneQueue:
         self._lanes_max = min(lanes, self._lanes)
         self.crowds.lanes = self._lanes_max
 
-    def add(self, entry: SqlEntry) -> None:
-        if not self.lines.admit(entry):
+    def add(self, entry: SqlEntry, now_ms: int) -> None:
+        if not self.lines.admit(entry, now_ms):
             self._push(entry)
 
     def promote(self, transaction: str) -> None:

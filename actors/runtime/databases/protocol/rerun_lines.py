@@ -2,9 +2,11 @@
 
 Waiting for a row does not help above READ COMMITTED, because the waiter's snapshot is older than
 the holder's commit. If all losers ran again at once, all but one would lose again. So they stand in
-a *line*, and each begins when the one before it has ended. New flows do not wait, because nobody
-knows which rows they need. Each of them then costs at most one lost run: its own, or that of the
-rerun which it has overtaken.
+a *line*, and each begins when the one before it commits. The server itself makes it wait for that
+COMMIT, so the turn changes hands without a round trip; see `jobs.LineTurn`.
+
+A new flow joins a quick line at once if it is among the `LikelyLosers`. Any other costs at most one
+lost run: its own, or that of the rerun which it has overtaken.
 
 A line may have flows for several rows. Two reruns that overlap and both succeed prove that, and the
 line then lets more of them run at once. A row that changes hands slowly gets a line of its own, so
@@ -23,7 +25,8 @@ from typing import Final, NamedTuple
 
 from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
 from raytx.actors.runtime.databases.protocol.entries import LineName, SqlEntry
-from raytx.actors.runtime.databases.protocol.jobs import FailureCause
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause, LineTurn
+from raytx.actors.runtime.databases.protocol.likely_losers import LikelyLosers
 from raytx.orchestrator.core.policy import services as rules
 from raytx.orchestrator.core.policy.services import Losses
 
@@ -33,6 +36,8 @@ TURN_MS_MAX: Final = 5_000
 SLOW_MS: Final = 100
 # After this many successes, a line tries two reruns at once. On one row, that costs a run.
 PROBE_AFTER: Final = 8
+# Each such run doubles the number of successes until the next try, up to this many.
+PROBE_AFTER_MAX: Final = 32
 # How many losers are remembered. A flow that aborts meanwhile never comes back.
 LOSERS_MAX: Final = 10_000
 
@@ -55,7 +60,7 @@ class _Loss(NamedTuple):
 
 class _Turn(NamedTuple):
     since_ms: int
-    # The line's `wins` when the turn began.
+    # The line's `wins` when the turn began, including those that it has waited for.
     wins_before: int
 
 
@@ -68,6 +73,7 @@ class _Line:
     width: int = 1
     wins: int = 0
     taken: int = 0
+    probe_after: int = PROBE_AFTER
     # What the turns have lost since they last won easily, and how many since the latest win.
     lost: Losses = field(default_factory=Losses)
     lost_since_win: int = 0
@@ -109,11 +115,34 @@ class _Line:
         if self.lost_since_win < rules.LOST_RUNS_TO_ALONE:
             self.lost = Losses()
         self.lost_since_win = 0
-        has_overlapped = turn.wins_before < self.wins
+        has_overlapped = self.has_overlapped(turn)
         self.wins += 1
-        is_probe = self.width == 1 and self.wins % PROBE_AFTER == 0
+        if has_overlapped:
+            self.probe_after = PROBE_AFTER
+        is_probe = self.width == 1 and self.wins % self.probe_after == 0
         if self.waiting > self.width and (has_overlapped or is_probe):
             self.width += 1
+
+    def has_overlapped(self, turn: _Turn) -> bool:
+        return turn.wins_before < self.wins
+
+    def narrow(self) -> None:
+        if self.width > 1:
+            self.width -= 1
+            self.probe_after = min(2 * self.probe_after, PROBE_AFTER_MAX)
+
+    def begin_turns(self, now_ms: int, is_live: Callable[[SqlEntry], bool]) -> Iterator[SqlEntry]:
+        while self.waiting:
+            recent = self.recent(now_ms)
+            committing = tuple(one.ticket for one in recent if one.is_committing)
+            if len(recent) - len(committing) >= self.width:
+                return
+            entry = self.take()
+            entry.line = None
+            if is_live(entry):
+                entry.turn = LineTurn(follows=committing)
+                self.turns[entry] = _Turn(now_ms, self.wins + len(committing))
+                yield entry
 
     def recent(self, now_ms: int) -> list[SqlEntry]:
         after_ms = now_ms - self.turn_ms_max
@@ -128,10 +157,12 @@ class RerunLines:
 
     Attributes:
         commits: how many entries have given their lanes back after what may have been a commit.
+        guesses: about the lines of quick rows, for as long as those lines have flows.
     """
 
     def __init__(self, running: Collection[SqlEntry], is_live: Callable[[SqlEntry], bool]) -> None:
         self.commits = 0
+        self.guesses = LikelyLosers()
         self._running = running
         self._is_live = is_live
         self._losses: dict[str, _Loss] = {}
@@ -171,37 +202,40 @@ class RerunLines:
         line = self._line_of_turn(entry)
         return line is not None and entry.lost.runs > 0 and rules.is_starved(line.lost, now_ms)
 
-    def admit(self, entry: SqlEntry) -> bool:
-        """Put an entry in its line if it follows a lost run, and return whether it does."""
-        loss = self._losses.get(entry.transaction)
+    def admit(self, entry: SqlEntry, now_ms: int) -> bool:
+        """Put an entry in a line if it follows a lost run or would lose; return whether it is."""
         # An entry that has already had its turn comes again if its lane got no connection.
-        if loss is None or entry.lost.runs:
+        if entry.turn is not None:
             return False
-        entry.lost = loss.lost
-        entry.line = loss.line
-        entry.slow_row = loss.line.slow_row
-        self._lines.setdefault(loss.line, _Line(_turn_ms_max(loss.line))).add(entry)
+        if loss := self._losses.get(entry.transaction):
+            entry.lost = loss.lost
+            entry.line = loss.line
+            entry.slow_row = loss.line.slow_row
+            if loss.line == _quick_line(entry.kind):
+                self.guesses.note_loser(entry, now_ms)
+        elif entry.holds_nothing and not entry.answers and self.guesses.is_likely(entry, now_ms):
+            # A flow that holds something elsewhere must not wait on a mere guess.
+            entry.line = _quick_line(entry.kind)
+        else:
+            return False
+        self._lines.setdefault(entry.line, _Line(_turn_ms_max(entry.line))).add(entry)
         return True
 
     def promote(self, transaction: str) -> None:
-        """Treat a waiting rerun as one with a caller."""
-        loss = self._losses.get(transaction)
-        if loss is not None and loss.line in self._lines:
-            self._lines[loss.line].promote(transaction)
+        """Treat a waiting flow as one with a caller."""
+        for line in self._lines.values():
+            line.promote(transaction)
 
     def due(self, now_ms: int) -> Iterator[SqlEntry]:
         """Remove and yield the entries whose turn has come."""
         for name, line in list(self._lines.items()):
             for entry in [entry for entry in line.turns if self._has_ended(entry)]:
                 self._end_turn(line, entry)
-            while line.waiting and len(line.recent(now_ms)) < line.width:
-                entry = line.take()
-                entry.line = None
-                if self._is_live(entry):
-                    line.turns[entry] = _Turn(now_ms, line.wins)
-                    yield entry
+            yield from line.begin_turns(now_ms, self._is_live)
             if not (line.waiting or line.turns):
                 del self._lines[name]
+                if name == _quick_line(name.kind):
+                    self.guesses.forget(name.kind)
 
     def ahead_of(self, entry: SqlEntry, now_ms: int) -> list[SqlEntry]:
         """Return the running entries for whose end an entry is waiting in a line."""
@@ -227,15 +261,25 @@ class RerunLines:
     def _end_turn(self, line: _Line, entry: SqlEntry) -> None:
         """A flow that neither wins nor loses stays a loser, as when it must replace a call."""
         turn = line.turns.pop(entry)
+        has_won = not entry.has_lost and (entry.is_sealed or entry.call is not None)
+        # Flows that are refused, as when their product has sold out, change no row.
+        is_refused = any(answer.code for answer in entry.answers)
+        if is_refused or (has_won and line.has_overlapped(turn)):
+            self.guesses.forget(entry.kind)
         if entry.has_lost:
-            line.width = max(line.width - 1, 1)
-        elif entry.is_sealed or entry.call is not None:
+            line.narrow()
+        elif has_won:
             self._losses.pop(entry.transaction, None)
             line.note_win(turn)
 
     def _has_ended(self, entry: SqlEntry) -> bool:
         """A dropped entry keeps its rows until its lane has rolled back or committed."""
         return not self._is_live(entry) and entry not in self._running
+
+
+def _quick_line(kind: str) -> LineName:
+    """Name the only line that flows join on a guess. In the others, a wrong one would cost much."""
+    return LineName(kind, FailureCause.STALE, slow_row="", has_called=False)
 
 
 def _turn_ms_max(name: LineName) -> int:
