@@ -232,7 +232,7 @@ class LaneSession(Protocol):
     def undo(self, position: int) -> None: ...
 
     def seal(self, seal: jobs.Seal) -> list[Callable[[], object]]:
-        """LineTurn the steps into a vote, and return the functions to call after its commit.
+        """Turn the steps into a vote, and return the functions to call after its commit.
 
         With `seal.commits`, commit them durably instead.
         """

@@ -311,7 +311,7 @@ class EraseDecisions(NamedTuple):
 
 
 class MarkCommitted(NamedTuple):
-    """LineTurn the applied barriers with these identities into committed ones, with this number.
+    """Turn the applied barriers with these identities into committed ones, with this number.
 
     The result is the set of the identities that are committed now. A dialect may leave any out.
     """
