@@ -76,4 +76,4 @@ def signal(
 def _find(place: Place, text: str) -> StoredTransaction | None:
     """Return the transaction with an id or key, or None if the log has no match yet."""
     with open_log(place) as log:
-        return log.stored(log.identify(text, "ID")) if log.named(text) else None
+        return log.stored(log.identify_for_action(text, "ID")) if log.named(text) else None

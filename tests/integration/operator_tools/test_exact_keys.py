@@ -1,4 +1,4 @@
-"""A transaction's own key wins over the business key of other transactions."""
+"""A transaction's own key wins over the business key of other transactions, except in an action."""
 
 import json
 
@@ -6,7 +6,7 @@ import pytest
 
 from integration.shop import APP, open_shop, order
 from polling import WAIT_S, until
-from raytx import DefiniteError, Settings
+from raytx import DefiniteError, Operator, Settings
 from raytx.admin.deployed import open_log
 from raytx.console.pages import matches
 from unit.cli.options_typed_names_fixtures import run
@@ -35,6 +35,18 @@ def test_commands_and_the_console_choose_the_exact_key(tmp_path):
     with open_log(shop.deployment.place) as log:
         assert log.identify("order-1") == paid
         assert matches(log, "order-1").transactions == [paid]
+
+
+@pytest.mark.parametrize("action", ["forget", "cancel", "redrive"])
+def test_an_action_does_not_choose_between_a_key_and_a_business_key(tmp_path, action):
+    shop = open_shop(tmp_path, Settings(), app=APP, in_process=True)
+    try:
+        transactions = order_twice(shop)
+        with pytest.raises(DefiniteError, match="several transactions") as refusal:
+            getattr(Operator(shop.client), action)(["order-1"], who="ann", reason="asked")
+    finally:
+        shop.close()
+    assert all(transaction in refusal.value.message for transaction in transactions)
 
 
 def test_an_expired_key_does_not_lead_to_a_transaction_with_that_business_key(
