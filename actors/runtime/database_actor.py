@@ -36,10 +36,12 @@ from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
+from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.identities import service_identity
 from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
+    Command,
     CommandBatch,
     Inquiry,
     Kind,
@@ -338,8 +340,7 @@ class DatabaseActor(ServiceActor):
             assert reply is not None
             self._meter.answers[reply.kind][reply.status] += 1
             command = outcome.work.command
-            is_undone = reply.kind is Kind.ROLLBACK and reply.status is Status.ACK
-            if is_undone and command.direct and self._traffic is not None:
+            if self._traffic is not None and _has_undone(command, reply):
                 self._traffic.note_undone([command])
             if reply.status is Status.VIOLATION:
                 self._log_reply("violation", "ERROR", reply, reply.kind.name)
@@ -350,3 +351,9 @@ class DatabaseActor(ServiceActor):
             self._server.put(
                 peer, replies if self._faults is None else self._faults.filter_replies(replies)
             )
+
+
+def _has_undone(command: Command, reply: Reply) -> bool:
+    """Whether a reply ends the rollback of a direct step that has a handler for it."""
+    is_rolled_back = reply.kind is Kind.ROLLBACK and reply.status is Status.ACK
+    return is_rolled_back and command.direct is not None and not is_kept(command.direct.handlers)

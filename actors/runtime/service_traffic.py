@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from raytx.orchestrator.telemetry.traffic_log import TrafficLog
+from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command, Kind, Status
 
 SUMMARY_S: Final = 5
@@ -47,8 +48,8 @@ class ServiceTraffic:
 
     def note_undone(self, rollbacks: Sequence[Command]) -> None:
         lines = [
-            {"transaction": command.transaction, "service": self._service, "step": command.step}
-            for command in rollbacks
+            {"transaction": one.transaction, "service": self._service, "step": redact(one.step)}
+            for one in rollbacks
         ]
         self._log.write("rolled_back", lines)
 

@@ -52,5 +52,7 @@ class _HandlerRecord(logging.LogRecord):
 
     def getMessage(self) -> str:  # noqa: N802 - see `LogRecord`
         text = super().getMessage()
-        # A `QueueHandler` has already stored the whole text as `msg`.
-        return text if self._raytx_step in text else f"{text} {self._raytx_step}"
+        # A JSON object must stay valid, and a `QueueHandler` stores the whole text as `msg`.
+        if text.startswith("{") or self._raytx_step in text:
+            return text
+        return f"{text} {self._raytx_step}"

@@ -1,11 +1,13 @@
 """The log line of a transaction that has ended. It has no input, result or key."""
 
+from functools import lru_cache
 from typing import Any
 
 from raytx.orchestrator.core.effects import EndedTransaction
-from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import fate_of
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.orchestrator.wire.messages import BUILT_IN, Kind
 from raytx.orchestrator.wire.records import Decided, Decision
 from raytx.orchestrator.wire.step_names import is_pivot, is_query
@@ -16,14 +18,15 @@ _ABORT = Decision.ABORT
 
 
 def ended_line(ending: EndedTransaction) -> dict[str, Any]:
+    begun = ending.begun
     decided = ending.decided
     return {
         "transaction": decided.transaction,
-        "flow": ending.begun.saga,
+        "flow": begun.saga if begun else "",
         "status": "ABORTED" if decided.decision is _ABORT else "COMMITTED",
         "code": decided.code and redact(decided.code),
         # The wall clock may have been set back.
-        "duration_ms": max(ending.at_ms - ending.begun.began_ms, 0),
+        "duration_ms": max(ending.at_ms - begun.began_ms, 0) if begun else 0,
         "steps": _final_states(ending),
     }
 
@@ -31,16 +34,22 @@ def ended_line(ending: EndedTransaction) -> dict[str, Any]:
 def _final_states(ending: EndedTransaction) -> dict[str, str]:
     """Return the state of each step that has begun, by "SERVICE/STEP"."""
     decided = ending.decided
-    is_flow = ending.begun.is_flow
+    is_flow = ending.begun and ending.begun.is_flow
     states = {}
     for name, progress in ending.steps.items():
         step = progress.step
         # A saga also has the steps that it has never sent.
         if step.operation not in BUILT_IN and (is_flow or progress.attempt or not decided.code):
-            states[f"{step.service}/{name}"] = _final_state(progress, decided)
+            states[_label(step.service, name)] = _final_state(progress, decided)
     if decided.flow is not None and decided.flow.locking and decided.decision is not _ABORT:
         states |= _locking_states(decided)
     return states
+
+
+@lru_cache(maxsize=4_096)
+def _label(service: str, step: str) -> str:
+    """A flow may build a step's name from its input."""
+    return f"{service}/{redact(step)}"
 
 
 def _final_state(progress: StepProgress, decided: Decided) -> str:
@@ -55,7 +64,8 @@ def _final_state(progress: StepProgress, decided: Decided) -> str:
         return "refused"
     if is_query(step.operation):
         return "queried"
-    return "not_undone" if is_pivot(step.operation) else "rolled_back"
+    has_no_undo = is_pivot(step.operation) or is_kept(handlers_of(step))
+    return "not_undone" if has_no_undo else "rolled_back"
 
 
 def _locking_states(decided: Decided) -> dict[str, str]:
@@ -67,5 +77,7 @@ def _locking_states(decided: Decided) -> dict[str, str]:
     for step in decided.flow.locking:
         if step.operation not in BUILT_IN:
             failed = "rolled_back" if step.name in left_out else "refused"
-            states[f"{step.service}/{step.name}"] = "committed" if step.name in commits else failed
+            states[_label(step.service, step.name)] = (
+                "committed" if step.name in commits else failed
+            )
     return states

@@ -88,6 +88,12 @@ class Store(DatabaseService):
     def rollback_note(self, db: Connection, customer: str, result: None) -> None:
         db.execute("DELETE FROM visits WHERE customer = %s", [customer])
 
+    def prepare_count(self, db: Connection, customer: str) -> None:
+        db.execute("INSERT INTO visits VALUES ('somebody')")
+
+    commit_count = None
+    rollback_count = None
+
 
 cards = Cards()
 seats = Seats()
@@ -101,6 +107,7 @@ async def book(tx: Tx, name: RootModel[str]) -> None:
     await tx.step(cards.query_rate, customer)
     await tx.step(cards.prepare_charge, customer)
     await tx.step(store.prepare_note, customer)
+    await tx.step(store.prepare_count, customer, name="count_tok_abc123456")
     await tx.sleep(timedelta(milliseconds=1))
     await tx.step(seats.prepare_hold, customer)
     try:

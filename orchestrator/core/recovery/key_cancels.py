@@ -6,14 +6,26 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from raytx.orchestrator.core.core_call import CoreCall
-from raytx.orchestrator.core.effects import Lookup, Subscriber, rejection, retry_message
+from raytx.orchestrator.core.effects import (
+    EndedTransaction,
+    Lookup,
+    Subscriber,
+    rejection,
+    retry_message,
+)
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.reasons import UNKNOWN_KEY, Reason
-from raytx.orchestrator.wire.records import CancelledKey, Record, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    CancelledKey,
+    Decided,
+    Decision,
+    Record,
+    StoredTransaction,
+)
 
 
 class KeyCancels:
@@ -51,6 +63,8 @@ class KeyCancels:
         if result.status is AppendStatus.FULL:
             self._call.reject_disk_full(subscriber.caller)
             return
+        decided = Decided(record.transaction, Decision.ABORT, record.at_ms, ErrorCode.CANCELLED)
+        self._call.effects.endings.append(EndedTransaction(None, decided, {}, record.at_ms))
         self._call.answer(
             subscriber.caller,
             OutcomeMessage(

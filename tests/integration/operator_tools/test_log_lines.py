@@ -41,10 +41,7 @@ def lines_in(data, event):
 
 
 def ended(data, transaction):
-    def found():
-        return [line for line in lines_in(data, "ended") if line["transaction"] == transaction]
-
-    (line,) = until(found)
+    (line,) = [line for line in lines_in(data, "ended") if line["transaction"] == transaction]
     return line
 
 
@@ -110,6 +107,7 @@ def test_every_kind_of_step_and_handler_is_named(postgres, tmp_path, monkeypatch
         "cards/rate": "queried",
         "cards/charge": "committed",
         "store/note": "committed",
+        "store/count_[redacted]": "committed",
         "seats/hold": "committed",
         "store/upgrade": "refused",
         "store/record": "committed",
@@ -119,6 +117,7 @@ def test_every_kind_of_step_and_handler_is_named(postgres, tmp_path, monkeypatch
         "cards/rate": "queried",
         "cards/charge": "rolled_back",
         "store/note": "rolled_back",
+        "store/count_[redacted]": "not_undone",
         "seats/hold": "refused",
     }
     assert ended(data, rewarded)["steps"] == {"cards/pay": "performed", "points/earn": "committed"}
@@ -144,6 +143,14 @@ def test_every_kind_of_step_and_handler_is_named(postgres, tmp_path, monkeypatch
     if not in_process:
         assert f"shard-0 ended transaction={full} flow=book status=ABORTED code=FULL" in shown
         assert f"cards rolled_back transaction={full} service=cards step=charge" in shown
+
+
+def test_a_key_that_is_cancelled_before_its_submit_leaves_a_line(tmp_path):
+    shop = open_shop(tmp_path, Settings(), in_process=True)
+    cancelled = shop.client.cancel(key="early").outcome(WAIT_S)
+    shop.close()
+    line = ended(tmp_path, cancelled.transaction)
+    assert (line["status"], line["code"], line["steps"]) == ("ABORTED", "E_CANCELLED", {})
 
 
 def test_a_crash_loses_no_line(tmp_path):

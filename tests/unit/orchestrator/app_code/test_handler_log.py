@@ -31,6 +31,11 @@ def test_a_standard_record_keeps_its_template_and_its_own_fields(handler, caplog
     assert outside.getMessage() == "outside"
 
 
+def test_a_json_message_stays_valid(handler, caplog):
+    handler.run(logging.getLogger("app").warning, '{"paid": 5}')
+    assert caplog.messages == ['{"paid": 5}']
+
+
 def test_a_queued_record_names_its_step_once(handler):
     queue = SimpleQueue()
     log = logging.Logger("app")  # noqa: LOG001 - it must not outlive the test
