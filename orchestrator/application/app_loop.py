@@ -20,9 +20,10 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, TypeVar
 
+from raytx.lending import patches
 from raytx.lending.concurrency.forks import after_fork
 
 T = TypeVar("T")
@@ -72,7 +73,7 @@ def take_app_loop() -> asyncio.AbstractEventLoop:
     """Hand the app loop over to the caller, which must run and close the loop."""
     with _lock:
         if _lent:
-            return asyncio.new_event_loop()
+            return _new_loop()
         _app_loop()
         return _loops.pop()
 
@@ -102,8 +103,30 @@ def _app_loop() -> asyncio.AbstractEventLoop:
             return _lent[0]
         # The app may have closed its current loop, or may run it in a thread of its own.
         if not _loops or _loops[0].is_closed() or _loops[0].is_running():
-            _loops[:] = [asyncio.new_event_loop()]
+            _loops[:] = [_new_loop()]
         return _loops[0]
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    """Ray makes uvloop the default, but `sent_requests` sees only the writes of asyncio's loop."""
+    _keep_child_watcher()
+    return asyncio.SelectorEventLoop()
+
+
+@cache
+def _keep_child_watcher() -> None:
+    """Up to Python 3.13, that loop needs a watcher for subprocesses, which uvloop lacks."""
+    if sys.version_info < (3, 14) and sys.platform != "win32":
+        of_policy = asyncio.events.get_child_watcher
+        of_asyncio = asyncio.DefaultEventLoopPolicy().get_child_watcher
+
+        def get_child_watcher() -> object:
+            try:
+                return of_policy()
+            except NotImplementedError:
+                return of_asyncio()
+
+        patches.install("asyncio.events:get_child_watcher", get_child_watcher)
 
 
 @contextmanager

@@ -8,7 +8,8 @@ A library's own hooks, such as SQLAlchemy's events, are not listed. Nor are chan
 object, such as a connection that raytx has borrowed.
 
 raytx also adds audit hooks, through `audit_events`. In a process that imports a deployed copy of an
-app, `app_code/write_guard.py` has one that refuses writes into that copy. The others are for tests.
+app, `app_code/write_guard.py` has one that refuses writes into that copy. From the first call to a
+provider, `sent_requests.py` has one that notices new processes. The others are for tests.
 """
 
 from collections.abc import Iterator
@@ -60,13 +61,40 @@ _FOR_STEPS: Final = (
     "anyio.to_thread:run_sync",
 )
 # These stay installed from a service's first call to a provider, to tell whether a call that could
-# not connect has sent an earlier request. They only pass on all other writes and jobs.
+# not connect has sent an earlier request. They only pass on whatever no call has done.
 _FOR_CALLS: Final = (
     "socket:socket.send",
     "socket:socket.sendall",
     "socket:socket.sendmsg",
     "ssl:SSLSocket.send",
+    "ssl:SSLSocket.write",
     "concurrent.futures:ThreadPoolExecutor.submit",
+    # To notice work that a call gives to another task, thread or process.
+    "asyncio:Queue.put_nowait",
+    "asyncio.subprocess:Process.stdin",
+    "concurrent.futures:Future.__init__",
+    "multiprocessing.connection:Connection.send",
+    "multiprocessing.process:BaseProcess.start",
+    "queue:Queue.put",
+    "subprocess:Popen.stdin",
+    "threading:Condition.notify",
+    "threading:Condition.notify_all",
+    "threading:Event.wait",
+    "threading:Thread.start",
+    # To notice the use of a compiled client, for each one that the process has imported.
+    "grpc._common:serialize",
+    "MySQLdb.connections:Connection.query",
+    "psycopg:Connection.wait",
+    "psycopg:AsyncConnection.wait",
+    "psycopg2:_connect",
+    "ray.actor:ActorHandle._actor_method_call",
+    "ray.remote_function:RemoteFunction._remote",
+    "uvloop:Loop.run_forever",
+    # To give a call asyncio's own loop even if uvloop is the default.
+    "asyncio:new_event_loop",
+    "asyncio.events:new_event_loop",
+    # From the creation of the app loop, which could otherwise start no subprocess in that case.
+    "asyncio.events:get_child_watcher",
 )
 # These are only installed in the processes of a deployment on Ray.
 _FOR_DEPLOYMENTS: Final = (

@@ -24,6 +24,7 @@ from raytx.actors.runtime.handlers.handler_threads import (
     as_django_request,
     close_broken_django_connections,
 )
+from raytx.actors.runtime.providers.sent_requests import follow, unwatched
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.lending.concurrency.forks import after_fork
 from raytx.lending.concurrency.thread_stacks import stack_of
@@ -81,8 +82,7 @@ class ThreadJobs:
         """The app's line that one of the threads is running, in parentheses; "" if none is."""
         with _busy.lock:
             thread = max((job.thread for job in self._jobs), default=0)
-        frames = ((frame, frame.f_lineno) for frame in reversed(stack_of(thread)))
-        return app_line(StackSummary.extract(frames))
+        return line_of(thread)
 
     @property
     def is_queued(self) -> bool:
@@ -166,6 +166,12 @@ after_fork(_busy.__init__)  # type: ignore[misc]
 JOBS: Final[ContextVar[ThreadJobs | None]] = ContextVar("thread_jobs", default=None)
 
 
+def line_of(thread: int) -> str:
+    """The app's line that a thread is running, in parentheses; "" if it runs none."""
+    frames = ((frame, frame.f_lineno) for frame in reversed(stack_of(thread)))
+    return app_line(StackSummary.extract(frames))
+
+
 def prepare_has_threads(key: Key) -> bool:
     """Whether any call of a step's prepare still has a job on a thread, or waiting for one."""
     with _busy.lock:
@@ -196,9 +202,11 @@ def _submit(
     func: Callable[..., Any],
     *args: Any,
 ) -> asyncio.Future[Any]:
+    if func in _LOOKUPS:
+        return unwatched(run_in_executor, executor, func, *args)
     jobs = JOBS.get()
     # Any other executor may have to pickle its jobs.
     has_threads = executor in (None, HANDLER_THREADS) or type(executor) is ThreadPoolExecutor
-    if jobs is None or not has_threads or func in _LOOKUPS:
+    if jobs is None or not has_threads:
         return run_in_executor(executor, func, *args)
-    return jobs.submit(run_in_executor, executor, partial(func, *args))
+    return follow(partial(jobs.submit, run_in_executor, executor), partial(func, *args))

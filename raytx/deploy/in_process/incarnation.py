@@ -289,8 +289,8 @@ class _SharedCalls(CallThread):
                 self._blame(error)
             raise
 
-    async def blocked_at(self) -> str:
-        return await self._shared.blocked_at()
+    async def is_blocked(self) -> bool:
+        return await self._shared.is_blocked()
 
 
 class _ExceptionQuarantine(Quarantine):

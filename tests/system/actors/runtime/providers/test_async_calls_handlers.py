@@ -487,10 +487,10 @@ async def test_a_blocking_library_stops_only_the_external_calls() -> None:
         return "done"
 
     assert await thread.run(lambda: asyncio.sleep(0, "works")) == "works"
-    assert not await thread.blocked_at()
+    assert not await thread.is_blocked()
     waits = asyncio.create_task(thread.run(blocks))
     await asyncio.sleep(0)
-    assert "threading.py" in await thread.blocked_at()
+    assert await thread.is_blocked()
     free.set()
     assert await waits == "done"
     thread.close()

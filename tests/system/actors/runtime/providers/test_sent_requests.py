@@ -1,113 +1,59 @@
-"""A call counts as unsent only if it could not connect, and has written no request before."""
+"""Which clients let a call count as unsent. `test_unsent_calls.py` has them in deployments."""
 
-import asyncio
 import smtplib
 import socket
-import threading
-import urllib.request
-from concurrent.futures import ThreadPoolExecutor
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+import sys
+from types import ModuleType
 
-import httpx2
 import pytest
-import requests
 from pydantic import BaseModel
 
 from polling import WAIT_S, until
-from raytx import App, Call, Flow, HttpService, Service, TransactionQuery, Tx, connect
+from raytx import App, Flow, HttpService, TransactionQuery, Tx, connect
+from raytx.actors.runtime.providers import compiled_clients
+from raytx.actors.runtime.providers.sent_requests import SentRequests
 
 
-class Accepting(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    served = 0
-
-    def do_GET(self):
-        Accepting.served += 1
-        self.send_response(204)
-        self.end_headers()
-
-    def log_message(self, *_):
-        pass
+class Nothing(BaseModel): ...
 
 
 @pytest.fixture
-def ports():
-    """One port that answers, and one that refuses connections."""
-    Accepting.served = 0
-    with ThreadingHTTPServer(("127.0.0.1", 0), Accepting) as server, socket.socket() as closed:
+def refusing():
+    with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        yield server.server_port, closed.getsockname()[1]
-        server.shutdown()
+        yield closed.getsockname()[1]
 
 
-class Payout(BaseModel):
-    client: str
-    ports: list[int]
+async def is_unsent(port, before=lambda: None):
+    async def send_mail():
+        before()
+        smtplib.SMTP("127.0.0.1", port, local_hostname="test")
+
+    sent = SentRequests()
+    with pytest.raises(ConnectionRefusedError) as raised:
+        await sent.watch(send_mail)
+    return sent.is_unsent(raised.value)
 
 
-def with_urllib(port):
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"http://127.0.0.1:{port}")
+async def test_a_request_to_a_proxy_on_a_unix_socket_counts_as_sent(refusing):
+    with socket.socket(socket.AF_UNIX) as proxy, socket.socket(socket.AF_UNIX) as connection:
+        proxy.bind("")
+        proxy.listen()
+        connection.connect(proxy.getsockname())
+        assert await is_unsent(refusing)
+        assert not await is_unsent(refusing, lambda: connection.send(b"pay"))
 
 
-def with_requests(port):
-    with requests.Session() as session:
-        session.trust_env = False
-        session.get(f"http://127.0.0.1:{port}", timeout=WAIT_S)
-
-
-def in_a_pool(port):
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(with_urllib, port).result()
-
-
-def with_sendmsg(port):
-    """This is how the `writelines` of an asyncio transport sends, from Python 3.12 on."""
-    with socket.create_connection(("127.0.0.1", port)) as connection:
-        connection.sendmsg([b"GET / HTTP/1.1\r\n", b"\r\n"])
-        connection.recv(1_000)
-
-
-CLIENTS = {
-    "pool": in_a_pool,
-    "sendmsg": with_sendmsg,
-    "urllib": with_urllib,
-    "requests": with_requests,
-    "httpx": lambda port: httpx2.get(f"http://127.0.0.1:{port}", trust_env=False),
-    "smtplib": lambda port: smtplib.SMTP("127.0.0.1", port, local_hostname="test"),
-}
-LIBRARIES = [*CLIENTS, "async", "thread", "executor"]
-
-
-class Keyless(Service):
-    name = "keyless"
-    keys_kept_ms = 0
-    tries = 0
-
-    def perform_blocking(self, call: Call, payout: Payout) -> None:
-        Keyless.tries += 1
-        for port in payout.ports:
-            CLIENTS[payout.client](port)
-
-    async def perform_awaiting(self, call: Call, payout: Payout) -> None:
-        Keyless.tries += 1
-        async with httpx2.AsyncClient(trust_env=False) as client:
-            for port in payout.ports:
-                if payout.client == "thread":
-                    await asyncio.to_thread(with_urllib, port)
-                elif payout.client == "executor":
-                    await asyncio.get_running_loop().run_in_executor(None, with_urllib, port)
-                else:
-                    await client.get(f"http://127.0.0.1:{port}")
-
-
-keyless = Keyless()
-
-
-@Flow.define(services=[keyless])
-async def pay_out(tx: Tx, payout: Payout) -> None:
-    is_blocking = payout.client in CLIENTS
-    tx.after_commit(keyless.perform_blocking if is_blocking else keyless.perform_awaiting, payout)
+@pytest.mark.parametrize("targets", [(), ("socket:socket.moved_in_this_version",)])
+async def test_a_compiled_client_that_cannot_be_watched_counts_once_it_is_imported(
+    refusing, monkeypatch, targets
+):
+    name = f"compiled_{len(targets)}"
+    monkeypatch.setitem(compiled_clients._CLIENTS, name, targets)
+    assert await is_unsent(refusing)
+    imports = lambda: monkeypatch.setitem(sys.modules, name, ModuleType(name))  # noqa: E731
+    assert not await is_unsent(refusing, imports)
+    assert not await is_unsent(refusing)
 
 
 def parked_codes(client):
@@ -115,41 +61,19 @@ def parked_codes(client):
     return [step.code for one in found for step in one.parked_steps]
 
 
-@pytest.fixture
-def client(tmp_path, monkeypatch):
-    Keyless.tries = 0
-    monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
-    with connect(tmp_path / "data", app=App(flows=[pay_out]), in_process=True) as client:
-        yield client
-
-
-@pytest.mark.parametrize("library", LIBRARIES)
-def test_a_refused_connection_is_retried(client, ports, library):
-    client.start(pay_out, Payout(client=library, ports=[ports[1]]), key="k").answer(WAIT_S)
-    until(lambda: Keyless.tries > 2 or parked_codes(client))
-    assert parked_codes(client) == []
-
-
-@pytest.mark.parametrize("library", [one for one in LIBRARIES if one != "smtplib"])
-def test_a_refused_connection_after_a_request_is_not(client, ports, library):
-    client.start(pay_out, Payout(client=library, ports=list(ports)), key="k").answer(WAIT_S)
-    until(lambda: Keyless.tries > 1 or parked_codes(client))
-    assert (parked_codes(client), Accepting.served) == (["E_KEY_FORGOTTEN"], 1)
-
-
 def test_an_http_service_takes_the_time_and_retries_a_refused_connection(
-    tmp_path, ports, monkeypatch, caplog
+    tmp_path, refusing, monkeypatch, caplog
 ):
     monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
     mail = HttpService(
-        "mail", f"http://127.0.0.1:{ports[1]}", after_commit=["send"], keys_kept_ms=0
+        "mail", f"http://127.0.0.1:{refusing}", after_commit=["send"], keys_kept_ms=0
     )
 
     @Flow.define(services=[mail])
-    async def greet(tx: Tx, _: Payout) -> None:
+    async def greet(tx: Tx, _: Nothing) -> None:
         tx.after_commit("mail.send", {})
 
     with connect(tmp_path / "data", app=App(flows=[greet]), in_process=True) as client:
-        client.start(greet, Payout(client="", ports=[]), key="k").answer(WAIT_S)
+        client.start(greet, Nothing(), key="k").answer(WAIT_S)
         until(lambda: caplog.text.count("ask_failed") > 2 or parked_codes(client))
         assert (mail.keys_kept_ms, parked_codes(client)) == (0, [])

@@ -55,6 +55,9 @@ class SlowSdk(Service):
     async def prepare_own_pool(self, call: Call, request: Nothing) -> None:
         await asyncio.get_running_loop().run_in_executor(self.own_pool, self.charge)
 
+    async def perform_blocking(self, call: Call, request: Nothing) -> None:
+        self.charge()
+
     async def prepare_burst(self, call: Call, request: Nothing) -> None:
         await asyncio.gather(*(asyncio.to_thread(self.charge) for _ in range(33)))
 
@@ -169,6 +172,15 @@ async def test_a_step_whose_rollback_hangs_too_fills_only_two_slots(thread, monk
     assert len(sdk.happened) == 4
     sdk.go.set()
     await async_until(lambda: slots._all_free, CALLS_AT_ONCE_MAX)
+
+
+async def test_a_blocked_loop_is_blamed_on_the_line_of_the_app(sdk, thread):
+    calls = sdk.calls_on(thread)
+    calls.start(work(Kind.PERFORM, "blocking"))
+    (failure,) = await async_until(lambda: sdk.failures)
+    sdk.go.set()
+    assert "in charge: self.go.wait(WAIT_S))" in failure.reply.message
+    assert "plain `def`" in failure.reply.message
 
 
 async def test_closing_does_not_wait_for_the_thread(sdk):
