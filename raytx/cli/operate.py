@@ -18,7 +18,14 @@ from rich.text import Text
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.deployed import deployed_names, existing, open_log
 from raytx.admin.number_text import plural
-from raytx.admin.operator import TIMEOUT_S, ActionResult, Operator, Selection, with_defaults
+from raytx.admin.operator import (
+    TIMEOUT_S,
+    ActionResult,
+    Operator,
+    Selection,
+    implies_lookup,
+    with_defaults,
+)
 from raytx.cli.options import (
     DATA_DEFAULT,
     AnswerTimeout,
@@ -378,7 +385,8 @@ def _act_on(
                 _note_omitted_sleepers(operator, selection)
             if not (dry_run or yes):
                 found = act(selection, dry_run=True)
-                # Naming these by id would say that their provider has been asked.
+                if name == "retry":
+                    act = partial(act, looked_up=implies_lookup(selection))
                 skipped = [one for one in found if one.code == ErrorCode.KEY_FORGOTTEN]
                 ids = confirmed(name, [one for one in found if one.code != ErrorCode.KEY_FORGOTTEN])
                 return [*act(ids, dry_run=False), *skipped]

@@ -12,6 +12,7 @@ from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from raytx.admin.operator import implies_lookup
 from raytx.console.pages import Site, describe_error, operator_of, reason_of
 from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
 from raytx.console.security import RequestRefused
@@ -47,6 +48,8 @@ class ConsoleAction(NamedTuple):
     result: str = ""
     # Whether this cancel concerns the open children of a batch.
     is_for_batch: bool = False
+    # Whether a filter has chosen the transactions, so that a retry says nothing about providers.
+    is_unchecked: bool = False
 
     @property
     def target(self) -> str:
@@ -71,6 +74,8 @@ class ConsoleAction(NamedTuple):
         finding: dict[str, Any] = {"batch": True} if self.is_for_batch else {}
         if self.served is not None:
             finding = {"served": self.served} if self.name == "retry" else {"not_served": True}
+        if self.is_unchecked and self.name == "retry":
+            finding["looked_up"] = False
         return {"transactions": list(self.transactions), **recorded, **finding}
 
     def applies_to(self, one: TransactionSummary | None) -> bool:
@@ -118,7 +123,8 @@ class ActionPages:
             return self._confirmation(request, _action_of(query, ids))
         filters = action_filters_of(query)
         found = self._site.queries.matching(name, filters, TRANSACTIONS_MAX + 1)
-        action = ConsoleAction(name, tuple(found[:TRANSACTIONS_MAX]))
+        is_unchecked = not implies_lookup(filters.query(limit=1))
+        action = ConsoleAction(name, tuple(found[:TRANSACTIONS_MAX]), is_unchecked=is_unchecked)
         omits = name == "cancel" and self._site.queries.omits_sleepers(filters)
         sleepers = filters._replace(sleeping="yes").address(after="") if omits else ""
         return self._confirmation(
@@ -227,9 +233,9 @@ def _action_on(
     if name == "resolve" and not step:
         raise invalid_input("resolve: name the step")
     step = step if name == "resolve" else ""
-    return ConsoleAction(
-        name, transactions, step, served=_served(fields) if name == "retry" else None
-    )
+    served = _served(fields) if name == "retry" else None
+    is_unchecked = bool(fields.get("unchecked"))
+    return ConsoleAction(name, transactions, step, served=served, is_unchecked=is_unchecked)
 
 
 def _served(fields: QueryParams) -> tuple[str, ...] | None:

@@ -42,7 +42,8 @@ def parked_by_loss(place: Place) -> list[TransactionSummary]:
 def free_all(place: Place, operator: Operator, *, who: str, reason: str) -> FreedWork:
     """Close the loss, so that nothing more is parked, and retry everything that it has parked.
 
-    An interrupted call can be repeated.
+    Nobody has asked a provider, so a call whose key is too old is parked again. An interrupted call
+    of this function can be repeated.
     """
     check_nothing_lost(place)
     is_closed = operator.close_loss(who=who, reason=reason, force=True)
@@ -50,7 +51,7 @@ def free_all(place: Place, operator: Operator, *, who: str, reason: str) -> Free
     # Work that was being parked at the close reaches the log a moment later.
     while left := _not_retried(place, retries):
         for ids, served in _batches(left):
-            retries += operator.retry(ids, who=who, reason=reason, served=served)
+            retries += operator.retry(ids, who=who, reason=reason, served=served, looked_up=False)
     return FreedWork(is_closed, retries)
 
 

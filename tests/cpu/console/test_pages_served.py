@@ -1,5 +1,7 @@
 """The retry of work that a restore has parked asks what the providers have served."""
 
+import re
+
 import pytest
 
 from raytx.console.security import Access
@@ -32,3 +34,21 @@ def test_the_form_passes_on_the_operators_finding(tmp_path, fields, sent) -> Non
     form = {"form_token": form_token(page), "act": "retry", "id": txn, "reason": "compared"}
     browser.post("/acts", data=form | fields)
     assert [arguments.get("served") for _, arguments in site.link.requested] == sent
+
+
+@pytest.mark.parametrize("selection", ["matching=yes&parked=yes", "id={txn}"])
+def test_a_retry_of_all_matches_says_nothing_about_the_providers(tmp_path, selection) -> None:
+    directory = DataDirectory(tmp_path / "data")
+    txn = transaction_id(0)
+    write_log(
+        directory,
+        [begun(0), Parked(txn, step="", code="E_FAILOVER", message="why", at_ms=BEGAN_MS)],
+    )
+    site = ConsoleSite(directory, Access())
+    site.link.attach()
+    browser = site.browser()
+    page = browser.get(f"/acts/new?act=retry&{selection.format(txn=txn)}").text
+    form = dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page))
+    browser.post("/acts", data=form | {"reason": "all of them"})
+    ((_, arguments),) = site.link.requested
+    assert arguments.get("looked_up", True) is selection.startswith("id")

@@ -198,6 +198,12 @@ async def thank(tx: Tx, sale: Sale) -> None:
     tx.after_commit(mail.perform_send, sale)
 
 
+@Flow.define(services=[wallet, mail])
+async def buy_and_thank(tx: Tx, sale: Sale) -> None:
+    await tx.step(wallet.prepare_pay, sale)
+    tx.after_commit(mail.perform_send, sale)
+
+
 @Flow.define(services=[wallet])
 async def pay_in_halves(tx: Tx, sale: Sale) -> None:
     await tx.gather(tx.step(wallet.prepare_pay, sale), tx.step(wallet.prepare_pay, sale))
@@ -209,7 +215,18 @@ async def deposit(tx: Tx, sale: Sale) -> None:
 
 
 app = App(
-    flows=[buy, buy_later, pay_on_delivery, reward, renew, transfer, thank, pay_in_halves, deposit]
+    flows=[
+        buy,
+        buy_later,
+        pay_on_delivery,
+        reward,
+        renew,
+        transfer,
+        thank,
+        pay_in_halves,
+        deposit,
+        buy_and_thank,
+    ]
 )
 
 
@@ -426,6 +443,52 @@ def test_an_ask_is_not_repeated_under_a_forgotten_key_either(shop, kind, has_eff
         shop.run(re.search(f"{answer}: `(.*?)`", shown)[1])
     shop.wait_until_ended()
     assert wallet.effects.count(kind) == 1
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "raytx reconcile --nothing-lost",
+        "raytx reconcile --nothing-lost --yes",
+        "raytx retry --parked",
+        "raytx retry --parked --yes",
+        "raytx retry --code E_FAILOVER --yes",
+        "raytx retry --flow buy --yes",
+    ],
+)
+def test_only_a_retry_that_names_the_order_is_an_answer_after_a_move(shop, monkeypatch, command):
+    monkeypatch.setattr("raytx.cli.operate.is_confirmed", lambda _: True)
+    monkeypatch.setattr("raytx.cli.reconcile.is_confirmed", lambda _: True)
+    shop.fail(Sale(failing="perform"))
+    shop.restore(after_hours=7)
+    until(shop.parked, ["E_FAILOVER"])
+    shop.run(command)
+    until(lambda: shop.parked() == [FORGOTTEN] or wallet.effects.count("perform") > 1)
+    assert wallet.effects.count("perform") == 1
+
+
+@pytest.mark.parametrize(
+    ("command", "hours"), [("raytx retry o1", 7), ("raytx reconcile --nothing-lost --yes", 1)]
+)
+def test_a_step_goes_on_after_a_move_if_it_is_looked_up_or_its_key_lasts(shop, command, hours):
+    shop.fail(Sale(failing="perform", has_effect=False))
+    shop.restore(after_hours=hours)
+    until(shop.parked, ["E_FAILOVER"])
+    wallet.answers.clear()
+    calls = wallet.calls
+    shop.run(command)
+    until(lambda: wallet.calls > calls)
+
+
+def test_a_planned_move_is_no_answer_for_a_step_whose_key_was_forgotten_before(shop):
+    shop.fail(Sale(failing="commit"), flow=buy_and_thank)
+    shop.pass_hours(7)
+    until(shop.parked, ["BOUNCED", FORGOTTEN])
+    shop.restore(after_hours=0)
+    until(shop.parked, ["E_FAILOVER", FORGOTTEN])
+    shop.run("raytx reconcile --nothing-lost --yes")
+    until(lambda: not shop.has_running_calls() and "E_FAILOVER" not in shop.parked())
+    assert wallet.effects.count("commit") == 1
 
 
 def test_a_rollback_goes_on(shop):
