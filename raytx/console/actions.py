@@ -233,9 +233,9 @@ def _action_on(
     if name == "resolve" and not step:
         raise invalid_input("resolve: name the step")
     step = step if name == "resolve" else ""
-    served = _served(fields) if name == "retry" else None
+    finding = _served(fields) if name == "retry" else None
     is_unchecked = bool(fields.get("unchecked"))
-    return ConsoleAction(name, transactions, step, served=served, is_unchecked=is_unchecked)
+    return ConsoleAction(name, transactions, step, served=finding, is_unchecked=is_unchecked)
 
 
 def _served(fields: QueryParams) -> tuple[str, ...] | None:

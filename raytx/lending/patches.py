@@ -70,6 +70,7 @@ _FOR_CALLS: Final = (
     "ssl:SSLSocket.write",
     "concurrent.futures:ThreadPoolExecutor.submit",
     # To notice work that a call gives to another task, thread or process.
+    "asyncio:BaseEventLoop.create_task",
     "asyncio:Queue.put_nowait",
     "asyncio.subprocess:Process.stdin",
     "concurrent.futures:Future.__init__",

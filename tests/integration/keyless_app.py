@@ -10,6 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 import urllib.request
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
@@ -28,6 +29,7 @@ from pydantic import BaseModel
 from raytx import App, Call, Flow, Service, Tx
 
 TIMEOUT_S = 30
+SHARED_CLIENT = httpx2.AsyncClient(trust_env=False, verify=False)
 
 
 class Payout(BaseModel):
@@ -68,6 +70,13 @@ def with_a_queued_log(url):
     with_urllib(url)
 
 
+def with_output(url):
+    """A worker on Ray keeps a copy of what the app prints and logs."""
+    print("paying")  # noqa: T201
+    logging.getLogger("bank").warning("paying")
+    with_urllib(url)
+
+
 def with_sendmsg(url):
     """This is how the `writelines` of an asyncio transport sends, from Python 3.12 on."""
     parts = httpx2.URL(url)
@@ -86,18 +95,25 @@ async def with_aiohttp(url):
         pass
 
 
+async def twice_at_once(url):
+    await asyncio.gather(with_httpx(url), with_httpx(url + "?again"))
+
+
 # raytx sees what these send.
 VISIBLE = {
     "urllib": with_urllib,
     "requests": with_requests,
     "pool": in_a_pool,
     "queued_log": with_a_queued_log,
+    "output": with_output,
     "sendmsg": with_sendmsg,
     "asyncio_run": lambda url: asyncio.run(with_httpx(url)),
 }
 VISIBLE_AWAITED = {
     "httpx": with_httpx,
+    "shared_client": SHARED_CLIENT.get,
     "aiohttp": with_aiohttp,
+    "gather": twice_at_once,
     "to_thread": lambda url: asyncio.to_thread(with_urllib, url),
     "executor": lambda url: asyncio.get_running_loop().run_in_executor(None, with_urllib, url),
     "anyio_thread": lambda url: anyio.to_thread.run_sync(with_urllib, url),
@@ -206,6 +222,12 @@ async def with_awaited_grpc(payout):
         await channel.unary_unary("/bank/pay")(payout.way.encode(), timeout=TIMEOUT_S)
 
 
+def with_ray(url):
+    import ray  # noqa: PLC0415 - one process has no Ray
+
+    ray.get(ray.remote(num_cpus=0)(with_urllib).remote(url))
+
+
 def with_psycopg(payout):
     with psycopg.connect(payout.database) as connection:
         connection.execute("SELECT 1")
@@ -227,11 +249,23 @@ async def through_a_task(url):
     await worker
 
 
+async def after_the_failure(payout):
+    async def later():
+        await asyncio.sleep(0.3)
+        await with_httpx(payout.url(payout.bank))
+
+    await asyncio.gather(later(), with_httpx(payout.url(payout.receipts)))
+
+
+async def on_a_thread_after_the_failure(url):
+    asyncio.get_running_loop().run_in_executor(None, lambda: time.sleep(0.3) or with_urllib(url))
+
+
 def _by_url(send):
     return lambda payout: send(payout.url(payout.bank))
 
 
-# raytx cannot see what these send.
+# raytx cannot see what these send, or not in time.
 UNSEEN = {
     "subprocess": _by_url(
         lambda url: subprocess.run([*_FETCHER, url], check=True, capture_output=True)
@@ -244,12 +278,15 @@ UNSEEN = {
     "future": _by_url(until_a_future),
     "condition": _by_url(through_a_condition),
     "uvloop": _by_url(lambda url: uvloop.run(with_httpx(url))),
+    "ray": _by_url(with_ray),
     "grpc": with_grpc,
     "psycopg": with_psycopg,
 }
 UNSEEN_AWAITED = {
     "awaited_subprocess": _by_url(in_an_awaited_subprocess),
     "task": _by_url(through_a_task),
+    "late_task": after_the_failure,
+    "late_thread": _by_url(on_a_thread_after_the_failure),
     "awaited_grpc": with_awaited_grpc,
 }
 

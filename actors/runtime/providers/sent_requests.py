@@ -3,7 +3,8 @@
 A refused connection alone is no proof: the handler, or its SDK, may have sent another request
 before. So raytx also notes whether the call has written to a connection. It follows the call into
 its tasks, and into its jobs in thread pools. Work that goes anywhere else counts as sent: to a
-subprocess, to another thread or task, or to one of the `compiled_clients`.
+subprocess, to another thread or task, or to one of the `compiled_clients`. So does work that
+outlives the call.
 """
 
 import asyncio
@@ -27,6 +28,9 @@ from raytx.lending.audit_events import listen_to
 
 T = TypeVar("T")
 _Function = Callable[..., Any]
+
+# How long a call that could not connect waits for its other tasks to fail too.
+REST_S_MAX: Final = 1.0
 
 _WRITES: Final = (
     "socket:socket.send",
@@ -62,15 +66,24 @@ class SentRequests:
     may_have_sent: bool = False
     # The compiled clients whose use would have been noticed when the call began.
     watched_clients: frozenset[str] = field(default_factory=frozenset)
+    # Its tasks, and a token for each unfinished job in a pool. These may yet send something.
+    tasks: list[asyncio.Task[Any]] = field(default_factory=list)
+    jobs: set[object] = field(default_factory=set)
 
     async def watch(self, call: Callable[[], Awaitable[T]]) -> T:
         """Make the call. Only the app's code may run in it, because raytx uses threads too."""
         _install()
         self.watched_clients = compiled_clients.watch(_noting)
         token = SENT.set(self)
+        is_at_rest = False
         try:
             return await call()
+        except Exception as error:
+            is_at_rest = self.is_unsent(error) and await self._comes_to_rest()
+            raise
         finally:
+            self.may_have_sent |= not is_at_rest
+            self.tasks.clear()
             # The collector closes an abandoned call in whatever context is current.
             with suppress(ValueError):
                 SENT.reset(token)
@@ -80,17 +93,32 @@ class SentRequests:
             return False
         return compiled_clients.imported() <= self.watched_clients
 
+    async def _comes_to_rest(self) -> bool:
+        """A `gather` raises its first error while its other requests are still connecting."""
+        loop = asyncio.get_running_loop()
+        if running := [one for one in self.tasks if not one.done() and one.get_loop() is loop]:
+            await asyncio.wait(running, timeout=REST_S_MAX)
+        return not self.jobs and all(task.done() for task in self.tasks)
+
 
 SENT: Final[ContextVar[SentRequests | None]] = ContextVar("raytx_sent_requests", default=None)
 
 
 def follow(submit: Callable[[_Function], T], job: _Function) -> T:
     """Give a job to a pool of threads, and go on watching the current call there."""
-    if (sent := SENT.get()) is None:
+    if (sent := SENT.get()) is None or sent.may_have_sent:
         return submit(job)
+    token = object()
+    sent.jobs.add(token)
+
+    def watched(*values: Any, **options: Any) -> Any:
+        try:
+            return _run_for(sent, job, *values, **options)
+        finally:
+            sent.jobs.discard(token)
+
     # The pool's own futures and threads are no sign of unseen work.
-    result: T = _run_for(None, submit, partial(_run_for, sent, job))
-    return result
+    return unwatched(submit, watched)
 
 
 def unwatched(function: Callable[..., T], /, *values: Any, **options: Any) -> T:
@@ -106,6 +134,7 @@ def _install() -> None:
         **dict.fromkeys(_HAND_OVERS, _noting),
         **dict.fromkeys(_NOTIFIES, _noting_signals),
         **dict.fromkeys(_NEW_LOOPS, _with_visible_writes),
+        "asyncio:BaseEventLoop.create_task": _noting_tasks,
         "queue:Queue.put": partial(_noting, counts=_is_work),
         "threading:Thread.start": _noting_threads,
         _SUBMIT: _passing_on,
@@ -159,6 +188,17 @@ def _noting_signals(notify: _Function) -> _Function:
         return notify(*values, **options)
 
     return noted
+
+
+def _noting_tasks(own_create_task: _Function) -> _Function:
+    @wraps(own_create_task)
+    def create_task(*values: Any, **options: Any) -> Any:
+        task = own_create_task(*values, **options)
+        if (sent := SENT.get()) is not None and not sent.may_have_sent:
+            sent.tasks.append(task)
+        return task
+
+    return create_task
 
 
 def _noting_threads(own_start: _Function) -> _Function:

@@ -50,6 +50,8 @@ def bank(paid):
 def test_only_a_call_that_can_have_sent_nothing_is_repeated(set_up, request, tmp_path, postgres):
     visible = [*VISIBLE, *VISIBLE_AWAITED]
     every = [*visible, *UNSEEN, *UNSEEN_AWAITED]
+    if set_up != "on Ray":
+        every.remove("ray")
     paid = []
 
     def tries(folder):
@@ -70,7 +72,7 @@ def test_only_a_call_that_can_have_sent_nothing_is_repeated(set_up, request, tmp
         start("paid", every, **ports, database=postgres.url)
         until(lambda: len(parked()) >= len(every) or max(tries("paid").values(), default=0) > 1)
         assert tries("paid") == dict.fromkeys(every, 1)
-        assert Counter(paid) == Counter({*every} - {"psycopg"})
+        until(lambda: Counter(paid), Counter({*every, "gather?again"} - {"psycopg"}))
         repeated = lambda: [way for way, count in tries("refused").items() if count > 2]  # noqa: E731
         until(lambda: len(repeated()) + len(parked()) >= len(visible) + len(every))
         assert parked() == {f"paid/{way}": "E_KEY_FORGOTTEN" for way in every}
