@@ -472,14 +472,19 @@ class _FlowRun:
             name = f"s{index}" + "_odd" * (task.depends and is_odd)
             request = _request(task, f"{self.tx.transaction}/{name}", seen)
             timeout = timedelta(milliseconds=task.timeout_ms) if task.timeout_ms else None
-            step = self.tx.step(
-                f"{task.service}.{task.operation}", request, name=name, timeout=timeout
-            )
+            operation = "book" if self._voids_by_id(index) else task.operation
+            step = self.tx.step(f"{task.service}.{operation}", request, name=name, timeout=timeout)
             results.append(await step)
             self._returned.append((len(results), index))
             if task.service == "depot":
                 holds.append(name)
         return results
+
+    def _voids_by_id(self, index: int) -> bool:
+        """Half of the carrier's steps do, but none whose prepare would never answer."""
+        task = self.plan.tasks[index]
+        is_answered = task.service == "carrier" and task.program.mood != "never"
+        return is_answered and task.operation == "run" and (self.number + index) % 2 == 1
 
     async def wait(self, stage: Stage, index: int) -> None:
         # An event satisfies only one wait, so only a wait that has timed out is repeated.

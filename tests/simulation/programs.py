@@ -293,6 +293,14 @@ class Carrier(Service):
 
     async def rollback_run(self, call: Call, program: Program, result: Result | None) -> None: ...
 
+    async def prepare_book(self, call: Call, program: Program) -> Result | Refused:
+        """Like `run`, for a provider that voids only by its own id."""
+        return _answer(program)
+
+    async def commit_book(self, call: Call, result: Result) -> None: ...
+
+    async def rollback_book(self, call: Call, result: Result) -> None: ...
+
     async def perform_receipt(self, call: Call, receipt: Receipt) -> Result:
         return Result()
 

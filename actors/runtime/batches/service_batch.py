@@ -7,15 +7,16 @@ from collections.abc import Mapping
 from raytx.actors.runtime.handler_state.state import BatchState
 from raytx.actors.runtime.queries.views import Before
 from raytx.actors.runtime.steps import ledger
-from raytx.actors.runtime.steps.ledger import Key, Row
+from raytx.actors.runtime.steps.ledger import Key, Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import context_maker
-from raytx.orchestrator.wire.messages import Command, Kind, Reply
+from raytx.orchestrator.core.policy.late_requests import LateRollback
+from raytx.orchestrator.wire.messages import Command, Reply
 from raytx.orchestrator.wire.step_names import is_pivot
 
-_ROLLBACK = Kind.ROLLBACK
+_ROLLED_BACK = RowState.ROLLED_BACK
 
 
 class ServiceBatch:
@@ -23,8 +24,9 @@ class ServiceBatch:
 
     `waiting` maps a step to the message that is waiting for the step's external call. `locks` has
     an entry for each step whose lock row has changed. The entry is the step's lock row from before
-    the batch. `stored_locks` has the lock rows to write, or None for one to delete. `undone` has
-    the rollbacks that have found something to undo.
+    the batch. `stored_locks` has the lock rows to write, or None for one to delete, and
+    `late_rollbacks` likewise has the next repeat of each step's rollback. `undone` has the
+    rollbacks that have found something to undo.
     """
 
     def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
@@ -34,6 +36,7 @@ class ServiceBatch:
         self.undone: list[Command] = []
         self.locks: Mapping[Key, LockRow | None] = {}
         self.stored_locks: dict[Key, LockRow | None] = {}
+        self.late_rollbacks: dict[Key, LateRollback | None] = {}
         self.state = BatchState(
             store.value, store.sorted_keys, store.tables.key_length_max, store.scan
         )
@@ -58,7 +61,7 @@ class ServiceBatch:
 
     def acknowledge(self, command: Command, row: Row) -> Reply:
         key = (row.transaction, row.step)
-        if command.kind is _ROLLBACK and self._has_effect(key):
+        if row.state is _ROLLED_BACK and self._has_effect(key):
             self.undone.append(command)
         self.changed[key] = row
         return ledger.ack(command, row)

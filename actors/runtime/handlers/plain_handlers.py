@@ -54,5 +54,15 @@ def spread(handler: Handler, request: Codec, position: int = 1) -> Handler:
     return call
 
 
+def without_request(handler: Handler) -> Handler:
+    """Return a commit or rollback that takes the request, but does not pass it on."""
+
+    @wraps(handler)
+    def call(first: Any, _request: Any, *others: Any) -> Any:
+        return handler(first, *others)
+
+    return call
+
+
 def has_box(*models: type[BaseModel]) -> bool:
     return any(issubclass(model, Box) for model in models)

@@ -40,6 +40,10 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     is_only: bool = False
     # For a repeated prepare, when the ledger noted its first call, in Unix ms.
     asked_ms: int = 0
+    # For a rollback with an answer, whether its prepare may still reach the provider.
+    may_arrive_late: bool = False
+    # Whether this repeats the rollback of a finished step; see `late_requests`.
+    is_late_rollback: bool = False
     # For a commit that is redone from the log, the lock rows of its entry and the log's retention.
     redo: tuple[list[LockRow], Retention] | None = None
 

@@ -23,6 +23,7 @@ from raytx.actors.runtime.handler_state.state import Items, paged
 from raytx.actors.runtime.steps.ledger import Key, Retention, Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.stored_form import completed
+from raytx.orchestrator.core.policy.late_requests import LateRollback
 from raytx.orchestrator.core.policy.provider_keys import CallNote
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
@@ -34,6 +35,7 @@ from raytx.orchestrator.storage.tables import (
     lock_row,
 )
 from raytx.orchestrator.wire.ids import kept_from_ms
+from raytx.orchestrator.wire.messages import Kind
 
 # The size limits of the caches.
 STATE_ENTRIES_MAX = 50_000
@@ -48,6 +50,7 @@ READ_AHEAD_MAX = 12_000
 # These members are cached, because looking them up for every row would be slower.
 _ASKED = RowState.ASKED
 _PREPARED = RowState.PREPARED
+_ROLLBACK = int(Kind.ROLLBACK)
 # This sentinel cannot be an encoded value, because msgpack never uses this byte.
 _MISS: Final = b"\xc1"
 
@@ -108,6 +111,11 @@ class Store:
         self.open_rows = OpenRows()
         # The stored notes of calls to providers. Any thread may look a step up here.
         self.call_notes: dict[Key, CallNote] = {}
+        # The finished steps whose rollback must be repeated. They are stored among the notes, and
+        # any thread may copy them. Their ledger rows outlast the retention period.
+        self.late_rollbacks: dict[Key, LateRollback] = {}
+        self._late_changes: Mapping[Key, LateRollback | None] = {}
+        self._late_transactions: frozenset[str] = frozenset()
         # The change that the current batch makes to the number of open rows.
         self._open_change = 0
         try:
@@ -148,6 +156,18 @@ class Store:
         """Add lock rows to the next `write`; None deletes a row."""
         self._locks = locks
 
+    def change_late_rollbacks(self, repeats: Mapping[Key, LateRollback | None]) -> None:
+        """Add repeats to the next `write`; None deletes one."""
+        self._late_changes = repeats
+
+    def has_late_rollbacks(self, transaction: str) -> bool:
+        return transaction in self._late_transactions
+
+    def drop_late_rollbacks(self, keys: Sequence[Key]) -> None:
+        """Delete repeats in a commit of their own. Raises like `commit`."""
+        self._commit_alone(ServiceChanges(finished_calls=list(keys)))
+        self._apply_late_changes(dict.fromkeys(keys))
+
     def still_open(self, keys: Iterable[Key]) -> list[Key]:
         """Return the given keys whose rows are PREPARED or ASKED."""
         return [key for key, row in self.load(keys).items() if row.is_open]
@@ -165,6 +185,7 @@ class Store:
         """Roll back the open transaction, if any, and restore the stored retention."""
         self.retention = self._stored_retention
         self._locks = {}
+        self._late_changes = {}
         self.tables.rollback()
 
     def expect(self, requests: Iterable[bytes]) -> None:
@@ -275,6 +296,8 @@ class Store:
                 changes.locked.append(lock_columns(lock))
         self._locks = {}
         changes.finished_calls = self._answered_calls(rows)
+        if self._late_changes:
+            _add_late_changes(changes, self._late_changes)
         self._open_change = self.open_rows.change(rows, was)
         self.tables.write(changes)
 
@@ -292,6 +315,9 @@ class Store:
         self._values.update(values)
         for key in self._answered_calls(rows):
             del self.call_notes[key]
+        if self._late_changes:
+            self._apply_late_changes(self._late_changes)
+            self._late_changes = {}
         transactions = {transaction for transaction, _ in rows}
         self._new.stored(transactions)
         if not self._steps.keys().isdisjoint(transactions):
@@ -314,7 +340,8 @@ class Store:
     def retain(self, retention: Retention) -> bool:
         """Store the retention and purge some rows. Return whether a commit is needed."""
         self.retention = joined = self.retention.joined(retention.watermark_ms, retention.exempt)
-        purged = self.tables.purge(kept_from_ms(joined.watermark_ms, joined.exempt), joined.exempt)
+        kept = joined.exempt | self._late_transactions if self._late_transactions else joined.exempt
+        purged = self.tables.purge(kept_from_ms(joined.watermark_ms, joined.exempt), kept)
         return purged or joined is not self._stored_retention
 
     def save_meta(self, name: str, value: bytes) -> None:
@@ -323,7 +350,12 @@ class Store:
 
     def load_call_notes(self) -> None:
         """Load the notes, and delete those whose steps have expired without an answer."""
-        notes = {(txn, step): CallNote(*rest) for txn, step, *rest in self.tables.call_rows()}
+        rows = self.tables.call_rows()
+        notes = {(txn, step): CallNote(*rest) for txn, step, *rest in rows if rest[0] != _ROLLBACK}
+        late = {
+            (txn, step): LateRollback(*at) for txn, step, kind, *at in rows if kind == _ROLLBACK
+        }
+        self._apply_late_changes(late)
         exempt = self.retention.exempt
         kept = Retention(kept_from_ms(self.retention.watermark_ms, exempt), exempt)
         old = [key for key in notes if kept.has_expired(key[0])]
@@ -355,6 +387,14 @@ class Store:
             else:
                 return True
         return False
+
+    def _apply_late_changes(self, repeats: Mapping[Key, LateRollback | None]) -> None:
+        for key, repeat in repeats.items():
+            if repeat is None:
+                self.late_rollbacks.pop(key, None)
+            else:
+                self.late_rollbacks[key] = repeat
+        self._late_transactions = frozenset(transaction for transaction, _ in self.late_rollbacks)
 
     def _answered_calls(self, rows: Mapping[Key, Row]) -> list[Columns]:
         """Return the steps whose notes these ledger rows make needless."""
@@ -414,6 +454,13 @@ class Store:
         if type(value) is not bytes or value_crc(key, value) != crc:
             raise self.tables.damaged(f"the state's value of {key!r} is damaged")
         return value
+
+
+def _add_late_changes(changes: ServiceChanges, repeats: Mapping[Key, LateRollback | None]) -> None:
+    """A repeat takes the place of the note of its step's prepare."""
+    changes.calls = [(*key, _ROLLBACK, *repeat) for key, repeat in repeats.items() if repeat]
+    answered = [key for key in changes.finished_calls if key not in repeats]
+    changes.finished_calls = [*answered, *(key for key in repeats if repeats[key] is None)]
 
 
 def lock_columns(lock: LockRow) -> tuple[object, ...]:

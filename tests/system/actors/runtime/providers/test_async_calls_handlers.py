@@ -350,7 +350,7 @@ async def test_nothing_is_kept_of_a_step_that_was_resolved_after_a_failed_rollba
     await office.ask(Kind.PREPARE)
     await office.ask(Kind.ROLLBACK)
     await office.ask(Kind.ROLLBACK, resolved=True)
-    assert not office.calls._last_requests
+    assert not office.calls._arrivals_s
 
 
 async def test_a_call_that_takes_too_long_fails_with_a_clear_error(office: Office) -> None:

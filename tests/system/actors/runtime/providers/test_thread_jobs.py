@@ -1,14 +1,16 @@
-"""The last rollback follows a prepare's last thread, and a queue for threads is reported."""
+"""A rollback by id awaits a prepare's threads, and a queue for threads is reported."""
 
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import pytest
 from pydantic import BaseModel
 
 from polling import WAIT_S, async_until
-from raytx import Call, Service
+from raytx import Call, Refused, Service
+from raytx.actors.runtime.handlers.handler_threads import on_thread
 from raytx.actors.runtime.providers import hung_calls, thread_jobs
 from raytx.actors.runtime.providers.async_calls import CALLS_AT_ONCE_MAX, AsyncCalls, CallThread
 from raytx.actors.runtime.providers.provider import Provider
@@ -32,6 +34,7 @@ class SlowSdk(Service):
 
     def __init__(self):
         super().__init__()
+        self.changed = dict(self.bound)
         self.go = threading.Event()
         self.happened = []
         self.own_pool = ThreadPoolExecutor(1)
@@ -70,7 +73,7 @@ class SlowSdk(Service):
     def calls_on(self, thread):
         provider = Provider(self.name, BreakerPolicy())
         ports = self.answers.extend, self.failures.extend, self.failures.append
-        return AsyncCalls(self.name, self.bound, *ports, thread=thread, provider=provider)
+        return AsyncCalls(self.name, self.changed, *ports, thread=thread, provider=provider)
 
 
 def work(kind, operation):
@@ -105,34 +108,64 @@ def events(monkeypatch):
     return logged
 
 
+def rollback_by_id(sdk, operation):
+    """Make an operation's rollback need the result, and return the message that asks for it."""
+    sdk.changed[operation] = replace(sdk.changed[operation], needs_result=True)
+    call = work(Kind.PREPARE, operation).command
+    return Work(work(Kind.ROLLBACK, operation).command, "shard", call=call)
+
+
 @pytest.mark.parametrize("operation", ["plain", "to_thread", "shielded", "own_pool"])
 @pytest.mark.parametrize("is_reloaded", [False, True])
-async def test_only_the_last_rollback_waits_for_the_thread(sdk, thread, operation, is_reloaded):
+async def test_a_rollback_by_id_waits_for_the_thread(sdk, thread, operation, is_reloaded):
+    rollback = rollback_by_id(sdk, operation)
     calls = sdk.calls_on(thread)
     calls.start(work(Kind.PREPARE, operation))
-    await async_until(lambda: sdk.happened, ["begun"])
+    await async_until(lambda: sdk.failures)
     if is_reloaded:
-        await async_until(lambda: sdk.failures)
         calls = sdk.calls_on(thread)
-    calls.start(work(Kind.ROLLBACK, operation))
-    await async_until(lambda: sdk.happened, ["begun", "refunded"])
+    calls.start(rollback)
     await asyncio.sleep(2 * CALL_MS / 1_000)
     sdk.go.set()
     await async_until(lambda: sdk.answers)
-    assert sdk.happened == ["begun", "refunded", "charged", "refunded"]
+    assert sdk.happened == ["begun", "charged"] * 2
 
 
-async def test_a_hung_thread_delays_the_rollback_for_a_limited_time(
-    sdk, thread, events, monkeypatch
-):
+async def test_it_waits_for_a_limited_time(sdk, thread, monkeypatch):
     monkeypatch.setattr(hung_calls, "THREADS_S_MAX", 3 * hung_calls.THREADS_POLL_S)
+    rollback = rollback_by_id(sdk, "plain")
+    calls = sdk.calls_on(thread)
+    calls.start(work(Kind.PREPARE, "plain"))
+    await async_until(lambda: sdk.failures)
+    calls.start(rollback)
+    await async_until(lambda: sdk.happened, ["begun"] * 2)
+
+
+async def test_no_refusal_is_final_while_an_earlier_thread_may_still_charge(sdk, thread):
+    def prepare(call, request):
+        if not sdk.happened:
+            sdk.charge()
+        return Nothing() if "charged" in sdk.happened else Refused("SOLD_OUT")
+
+    sdk.changed["plain"] = replace(sdk.changed["plain"], run=on_thread(prepare), needs_result=True)
+    calls = sdk.calls_on(thread)
+    calls.start(work(Kind.PREPARE, "plain"))
+    await async_until(lambda: sdk.failures)
+    calls.start(work(Kind.PREPARE, "plain"))
+    await asyncio.sleep(2 * CALL_MS / 1_000)
+    sdk.go.set()
+    (answered,) = await async_until(lambda: sdk.answers)
+    assert answered.answer == Nothing()
+
+
+async def test_a_rollback_by_reference_leaves_the_thread_to_later_repeats(sdk, thread):
     calls = sdk.calls_on(thread)
     calls.start(work(Kind.PREPARE, "plain"))
     await async_until(lambda: sdk.happened)
     calls.start(work(Kind.ROLLBACK, "plain"))
-    await async_until(lambda: sdk.answers)
+    rollback, _ = await async_until(lambda: sdk.answers)
     assert sdk.happened == ["begun", "refunded", "refunded"]
-    assert events.count("thread_outlives_step") == 1
+    assert rollback.may_arrive_late
 
 
 @pytest.mark.parametrize("operation", ["plain", "to_thread"])

@@ -1,0 +1,193 @@
+"""A prepare without an answer is undone, however late it arrives, and is never made twice."""
+
+import json
+import re
+import shlex
+import signal
+import time
+from contextlib import closing
+
+import pytest
+from typer.testing import CliRunner
+
+from integration.hotel_app import Stay
+from integration.set_ups import SET_UPS, deployed
+from polling import WAIT_S, until
+from raytx import IndefiniteError, Operator, Settings, TransactionQuery, connect
+from raytx.actors.runtime.inquiries import late_rollbacks
+from raytx.cli.main import cli
+from raytx.orchestrator.core.policy import late_requests
+from raytx.orchestrator.storage.engines import place_at
+from signals import send_signal
+
+APP = "integration.hotel_app:app"
+KINDS = ["prepare", "commit", "perform"]
+LATE_WAYS = ["thread", "anyio", "sdk_thread", "subprocess"]
+
+
+def start(client, flow, folder, trouble):
+    stay = Stay(folder=str(folder / flow), trouble=trouble)
+    client.submit(flow, stay, key=f"{flow}/{trouble}")
+    until(lambda: stay.books.calls("prepare"))
+    return stay.books
+
+
+def still_open(client):
+    return sorted(one.key for one in client.transactions(TransactionQuery(state="open")).answer())
+
+
+def run(client, command):
+    words = [*shlex.split(command)[1:], "--data", str(client.deployment.data_dir)]
+    return CliRunner().invoke(cli, words, env={"COLUMNS": "500"})
+
+
+def let_arrive(books):
+    books.switch_on("arrive")
+    until(lambda: books.is_on("arrived"))
+
+
+@pytest.mark.parametrize("set_up", SET_UPS[:2])
+def test_both_forms_of_rollback_leave_no_room(set_up, request, tmp_path):
+    with deployed(APP, set_up, request) as client:
+        late = [start(client, "by_reference", tmp_path, way) for way in LATE_WAYS]
+        late.append(start(client, "sleeping", tmp_path, "anyio"))
+        unsent = start(client, "by_reference", tmp_path, "refused_connection")
+        troubles = "lost", "sold_out", "refused_connection", "thread"
+        by_id = {trouble: start(client, "by_id", tmp_path, trouble) for trouble in troubles}
+        keyless = start(client, "without_keys", tmp_path, "lost")
+
+        # Only a rollback by id awaits a thread. The other orders end, and give up their turns.
+        until(lambda: still_open(client), ["by_id/thread", "sleeping/anyio", "without_keys/lost"])
+        assert len(by_id["thread"].calls("prepare")) == 1
+        until(lambda: len(late[-1].calls("rollback")) >= 2)
+        for books in *late, by_id["thread"]:
+            let_arrive(books)
+        if set_up == "on Ray":
+            statuses = client.deployment.statuses()
+            (pid,) = [one["pid"] for one in statuses if one["role"] == "by_reference"]
+            send_signal(pid, signal.SIGKILL)
+
+        command = advice(client, "without_keys/lost", "has taken effect")
+        assert (len(keyless.calls("prepare")), keyless.calls("rollback")) == (1, [])
+        run(client, command)
+        until(lambda: still_open(client), ["sleeping/anyio"])
+        assert run(client, "raytx audit").exit_code == 0
+        until(lambda: [room for books in (*late, *by_id.values()) for room in books.rooms()], [])
+
+    for books in late:
+        # A late rollback has the reference and the reason of the first.
+        assert len(set(books.calls("rollback"))) == 1
+    assert len(unsent.calls("rollback")) == 2
+    counts = {
+        trouble: (len(books.calls("prepare")), len(books.calls("rollback")))
+        for trouble, books in by_id.items()
+    }
+    expected = {"lost": (2, 2), "thread": (2, 2), "sold_out": (2, 0), "refused_connection": (1, 0)}
+    assert counts == expected
+    for kind in "prepare", "rollback":
+        assert len(set(by_id["lost"].calls(kind))) == 1
+
+
+@pytest.mark.parametrize("set_up", SET_UPS)
+def test_no_call_is_repeated_once_its_key_is_forgotten(set_up, request, tmp_path):
+    with deployed(APP, set_up, request) as client:
+        kinds = {kind: start(client, "forgetful", tmp_path, kind) for kind in KINDS}
+        for kind, books in kinds.items():
+            command = advice(client, f"forgetful/{kind}", "has not")
+            sent = len(books.calls(kind))
+            books.switch_on("recovered")
+            run(client, "raytx retry --parked --yes")
+            assert len(books.calls(kind)) == sent
+            run(client, command)
+            until(lambda kind=kind: f"forgetful/{kind}" not in still_open(client))
+            assert len(books.calls(kind)) == sent + 1
+
+        stay = Stay(folder=str(tmp_path), trouble="blocking")
+        message = client.submit("by_reference", stay).outcome(WAIT_S).message
+        assert "hotel_app.py, line" in message
+        assert "plain `def`" in message
+
+
+def advice(client, key, answer):
+    """Return the command that `raytx show` names for a step whose key is forgotten."""
+    pattern = re.compile(f"{answer}: .*?`(raytx .*?) --data", re.DOTALL)
+    return until(lambda: pattern.search(run(client, f"raytx show {key}").output))[1]
+
+
+class HotelWithClock:
+    """One order whose request is still on its way after both rollbacks."""
+
+    def __init__(self, data, folder):
+        self.data = data
+        self.folder = folder
+        self.ahead_ms = 0
+        self.client = None
+        self.books = None
+
+    def start(self, **settings):
+        if self.client:
+            self.client._close_and_log(0)
+        self.client = connect(self.data, app=APP, settings=Settings(**settings), in_process=True)
+
+    def abort(self):
+        self.books = start(self.client, "by_reference", self.folder, "sdk_thread")
+        until(lambda: still_open(self.client), [])
+        assert self.rollbacks() == 2
+
+    def rollbacks(self):
+        return len(self.books.calls("rollback"))
+
+    def has_repeats(self):
+        with closing(place_at(self.data).read_service("by_reference")) as store:
+            return store.value(f"SELECT count(*) FROM {store.prefix}calls") > 0
+
+
+@pytest.fixture
+def hotel(tmp_path, postgres_url, monkeypatch):
+    hotel = HotelWithClock(postgres_url, tmp_path)
+    real_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + hotel.ahead_ms * 1_000_000)
+    monkeypatch.setattr(late_rollbacks, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(late_requests, "PAUSE_MS_MIN", 60_000)
+    hotel.start()
+    yield hotel
+    let_arrive(hotel.books)
+    hotel.client._close_and_log(0)
+
+
+def test_the_last_rollback_survives_a_restart_and_is_no_problem(hotel):
+    hotel.abort()
+    hotel.start()
+    status = json.loads(run(hotel.client, "raytx status --json").output)
+    assert (status["healthy"], status["open"], status["advice"]) == (True, 0, [])
+    hotel.ahead_ms += 590_000
+    until(hotel.rollbacks, 3)
+    let_arrive(hotel.books)
+    hotel.ahead_ms += 10_000
+    until(hotel.has_repeats, expected=False)
+    assert (hotel.rollbacks(), hotel.books.rooms()) == (4, [])
+
+
+def test_a_late_rollback_outlasts_an_outage_but_not_for_ever(hotel, caplog, monkeypatch):
+    monkeypatch.setattr(late_requests, "TRIES_MAX", 3)
+    hotel.abort()
+    hotel.books.switch_on("down")
+
+    def pass_time():
+        hotel.ahead_ms += 600_000
+        return "late_rollback_failed" in caplog.text
+
+    until(pass_time)
+    assert (hotel.rollbacks(), hotel.has_repeats()) == (2 + 3, False)
+
+
+def test_an_erasure_leaves_the_request_until_the_last_rollback(hotel):
+    hotel.abort()
+    let_arrive(hotel.books)
+    query = TransactionQuery(key="by_reference/sdk_thread")
+    with pytest.raises(IndefiniteError, match="to repeat its rollback"):
+        Operator(hotel.client, timeout_s=1).forget(query, who="ann")
+    hotel.ahead_ms += 600_000
+    until(hotel.has_repeats, expected=False)
+    assert hotel.books.rooms() == []
+    Operator(hotel.client).forget(query, who="ann")

@@ -1,0 +1,86 @@
+"""A rollback that cannot take None gets the result of its prepare, beside turns and attempts."""
+
+from datetime import timedelta
+from decimal import Decimal
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import Abort, App, Call, Flow, Refused, Service, StepError, Turns, Tx
+from raytx.testing import Simulator, Workload, given, provider_books
+
+SOON = timedelta(seconds=1)
+
+
+class Trip(BaseModel):
+    guest: str = "ann"
+
+
+class Room(BaseModel):
+    id: str
+    price: Decimal
+
+
+class Hotel(Service):
+    name = "hotel"
+    call_ms_max = 3_000
+
+    async def prepare_room(self, call: Call, guest: str, nights: int) -> Room | Refused:
+        books = provider_books()
+        room = books.state.setdefault(call.idempotency_key, f"room-{len(books.state)}")
+        books.hold(room, call.idempotency_key, amount=nights)
+        return Room(id=room, price=Decimal("99.50"))
+
+    async def commit_room(self, call: Call, result: Room) -> None:
+        provider_books().capture(result.id, call.idempotency_key)
+
+    async def rollback_room(self, call: Call, result: Room) -> None:
+        provider_books().release(result.id, call.idempotency_key)
+
+
+hotel = Hotel()
+turns = Turns()
+
+
+@Flow.define(services=[hotel, turns], example=lambda _: Trip())
+async def book(tx: Tx, trip: Trip) -> None:
+    await turns.take(tx, trip.guest)
+    await tx.step(hotel.prepare_room, trip.guest, 2, timeout=SOON)
+
+
+@Flow.define(services=[hotel], example=lambda _: Trip())
+async def fall_back(tx: Tx, trip: Trip) -> None:
+    try:
+        async with tx.attempt():
+            await tx.step(hotel.prepare_room, trip.guest, 1, timeout=SOON)
+            raise Abort("TOO_SHORT")  # noqa: TRY301 - this ends the attempt
+    except (Abort, StepError):
+        await tx.sleep(timedelta(days=1))
+        await tx.step(hotel.prepare_room, trip.guest, 2)
+
+
+app = App(flows=[book, fall_back])
+
+
+def states(ended):
+    return [str(hold.state) for hold in ended.provider_books("hotel").holds.values()]
+
+
+@pytest.mark.parametrize("fault", ["lost", "late", "never"])
+def test_an_unanswered_prepare_is_repeated_and_undone_before_the_turn_passes(fault):
+    scenario = given(app).submitted(book, Trip(), key="first").provider("hotel", fault)
+    ended = scenario.submitted(book, Trip(), key="second", after=SOON / 2).run()
+    assert (ended.outcome("first"), ended.outcome("second")) == ("ABORTED", "COMMITTED")
+    assert states(ended) == ["released", "captured"]
+
+
+@pytest.mark.parametrize("fault", ["lost", "late", "never"])
+def test_an_abandoned_prepare_is_undone_while_its_flow_sleeps(fault):
+    ended = given(app).submitted(fall_back, Trip()).provider("hotel", fault).expect("COMMITTED")
+    assert states(ended) == ["released", "captured"]
+
+
+@pytest.mark.parametrize("flow", ["book", "fall_back"])
+def test_random_schedules_pass(flow):
+    simulator = Simulator(Workload(app, flow=flow))
+    assert [run.violation for run in map(simulator.run, range(10)) if run.violation] == []
