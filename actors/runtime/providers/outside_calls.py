@@ -74,6 +74,15 @@ class RunningCall:
         kind = self.command.kind
         return next(work for work in self.waiting if (work.call or work.command).kind is kind)
 
+    @property
+    def is_first_prepare(self) -> bool:
+        """Whether no call has ever been made for this step, not even this one."""
+        return self.command.kind is Kind.PREPARE and self.message.is_only and not self.begun
+
+    @property
+    def is_late_rollback(self) -> bool:
+        return self.waiting[0].is_late_rollback
+
 
 class OutsideCalls:
     """The calls that are running, and the messages that wait for them.

@@ -34,7 +34,7 @@ from raytx.orchestrator.storage.tables import (
     is_whole_lock,
     lock_row,
 )
-from raytx.orchestrator.wire.ids import kept_from_ms
+from raytx.orchestrator.wire.ids import began_ms_of, kept_from_ms
 from raytx.orchestrator.wire.messages import Kind
 
 # The size limits of the caches.
@@ -115,7 +115,8 @@ class Store:
         # any thread may copy them. Their ledger rows outlast the retention period.
         self.late_rollbacks: dict[Key, LateRollback] = {}
         self._late_changes: Mapping[Key, LateRollback | None] = {}
-        self._late_transactions: frozenset[str] = frozenset()
+        # None of their transactions began earlier.
+        self._late_since_ms = 0
         # The change that the current batch makes to the number of open rows.
         self._open_change = 0
         try:
@@ -159,9 +160,6 @@ class Store:
     def change_late_rollbacks(self, repeats: Mapping[Key, LateRollback | None]) -> None:
         """Add repeats to the next `write`; None deletes one."""
         self._late_changes = repeats
-
-    def has_late_rollbacks(self, transaction: str) -> bool:
-        return transaction in self._late_transactions
 
     def drop_late_rollbacks(self, keys: Sequence[Key]) -> None:
         """Delete repeats in a commit of their own. Raises like `commit`."""
@@ -340,7 +338,9 @@ class Store:
     def retain(self, retention: Retention) -> bool:
         """Store the retention and purge some rows. Return whether a commit is needed."""
         self.retention = joined = self.retention.joined(retention.watermark_ms, retention.exempt)
-        kept = joined.exempt | self._late_transactions if self._late_transactions else joined.exempt
+        kept = joined.exempt
+        if self.late_rollbacks and self._late_since_ms < joined.watermark_ms:
+            kept |= {transaction for transaction, _ in self.late_rollbacks}
         purged = self.tables.purge(kept_from_ms(joined.watermark_ms, joined.exempt), kept)
         return purged or joined is not self._stored_retention
 
@@ -392,9 +392,11 @@ class Store:
         for key, repeat in repeats.items():
             if repeat is None:
                 self.late_rollbacks.pop(key, None)
-            else:
-                self.late_rollbacks[key] = repeat
-        self._late_transactions = frozenset(transaction for transaction, _ in self.late_rollbacks)
+                continue
+            began_ms = began_ms_of(key[0])
+            if not self.late_rollbacks or began_ms < self._late_since_ms:
+                self._late_since_ms = began_ms
+            self.late_rollbacks[key] = repeat
 
     def _answered_calls(self, rows: Mapping[Key, Row]) -> list[Columns]:
         """Return the steps whose notes these ledger rows make needless."""

@@ -491,6 +491,19 @@ def test_a_planned_move_is_no_answer_for_a_step_whose_key_was_forgotten_before(s
     assert wallet.effects.count("commit") == 1
 
 
+def test_an_ask_that_raises_its_refusal_has_sent_its_call(shop, monkeypatch):
+    def serve(*_):
+        wallet.calls += 1
+        raise Abort("NO")
+
+    monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", 0)
+    monkeypatch.setattr(wallet, "serve", serve)
+    shop.pass_hours(0, is_down=True)
+    shop.client.start(transfer, Sale(), key="o1").answer(WAIT_S)
+    until(lambda: shop.parked() or wallet.calls > 1)
+    assert wallet.calls == 1
+
+
 def test_a_rollback_goes_on(shop):
     shop.fail(Sale(failing="rollback", has_effect=False))
     shop.pass_hours(7, is_down=True)

@@ -70,11 +70,12 @@ class Desk(Service):
 
     def send(self, step: str, at_s: float, kind: Kind = Kind.PREPARE, **more: object) -> None:
         operation = "mail" if kind is Kind.PERFORM else "pay"
+        is_late = bool(more.pop("is_late_rollback", False))
         command = Command(
             step, step, kind, attempt=1, epoch=1, operation=operation, request=EMPTY, **more
         )
         work = Work(command, "shard", result=EMPTY if kind is Kind.COMMIT else None, is_only=True)
-        self.loop.call_at(at_s, self.calls.start, work)
+        self.loop.call_at(at_s, self.calls.start, replace(work, is_late_rollback=is_late))
 
     def run(self, for_s: float) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:

@@ -12,6 +12,8 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState, finished, tom
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.application.participant import ServiceAudit, StepState
+from raytx.orchestrator.core.policy.late_requests import LateRollback
+from raytx.orchestrator.core.policy.provider_keys import CallNote
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
@@ -141,6 +143,24 @@ def test_a_reader_shows_open_finished_and_purged_rows(path):
     reader = StoreReader(SqliteServiceSnapshot(path))
     assert ([row.transaction for row in reader.rows()], reader.purged()) == ([txn(2)], True)
     reader.close()
+
+
+def test_a_late_rollback_keeps_its_row_through_a_restart_and_beyond_the_retention(path):
+    store = Store(SqliteServiceTables(path, "vault", "run"))
+    key = (txn(1), "pay")
+    put(store, [held(1), held(2)])
+    store.save_call_notes({key: CallNote(int(Kind.PREPARE), 3, 3)})
+    store.change_late_rollbacks({key: LateRollback(9, 10)})
+    put(store, [finished(held(n), command(n, Kind.ROLLBACK), 9) for n in (1, 2)])
+    assert purging(store, Retention(1 << 40), batches=2) == {txn(1)}
+    store.close()
+    store = Store(SqliteServiceTables(path, "vault", "run"))
+    store.load_call_notes()
+    assert (store.late_rollbacks, store.call_notes) == ({key: (9, 10)}, {})
+    assert purging(store, Retention(1 << 40), batches=2) == {txn(1)}
+    store.drop_late_rollbacks([key])
+    assert purging(store, Retention(1 << 40), batches=2) == set()
+    store.close()
 
 
 def summing(state, rows, *, purged):
