@@ -184,8 +184,10 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     ),
     Hazard.UNRELEASED_HOLD: HazardEntry(
         HazardScope.SERVICE,
-        "A rollback leaves its hold open. A simulated run fails even if that is allowed.",
-        "Await the void, also when `result` is None.",
+        "A rollback leaves its hold open, or repeats its prepare under a key that may have "
+        "expired. A simulated run with an open hold fails even if that is allowed.",
+        "Await the void, also when `result` is None. If the void needs the provider's id, declare "
+        "a `result` that cannot be None.",
     ),
     Hazard.PARTIAL_UNDO: HazardEntry(
         HazardScope.FLOW,
