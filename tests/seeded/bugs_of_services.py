@@ -299,7 +299,7 @@ SERVICES: Final = (
         "the result of the call is kept, and not undone",
         (
             Edit(
-                f"{_BATCH_RUNNER}._rollback_asked",
+                f"{_BATCH_RUNNER}._rollback_answered",
                 "operation.finish(command, state, request, result if decoded is None else decoded)",
                 "pass",
             ),
@@ -318,7 +318,7 @@ SERVICES: Final = (
         (
             Edit(
                 "raytx.actors.runtime.batches.batch:_vote_outside",
-                "if not (work.is_only or is_pivot(operation.name)):",
+                "if not (work.is_only or is_pivot(operation.name) or operation.needs_result):",
                 "if False:",
             ),
         ),

@@ -7,6 +7,8 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Abort, App, Call, Flow, Refused, Service, StepError, Turns, Tx
+from raytx.actors.runtime.providers.async_calls import AsyncCalls
+from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, given, provider_books
 
 SOON = timedelta(seconds=1)
@@ -78,6 +80,13 @@ def test_an_unanswered_prepare_is_repeated_and_undone_before_the_turn_passes(fau
 def test_an_abandoned_prepare_is_undone_while_its_flow_sleeps(fault):
     ended = given(app).submitted(fall_back, Trip()).provider("hotel", fault).expect("COMMITTED")
     assert states(ended) == ["released", "captured"]
+
+
+def test_the_simulator_finds_a_prepare_that_wrongly_counts_as_unsent(monkeypatch):
+    is_rollback = lambda _, work: work.command.kind is Kind.ROLLBACK  # noqa: E731
+    monkeypatch.setattr(AsyncCalls, "_would_send_first", is_rollback)
+    with pytest.raises(AssertionError, match="has held"):
+        given(app).submitted(book, Trip()).provider("hotel", "lost").run()
 
 
 @pytest.mark.parametrize("flow", ["book", "fall_back"])
