@@ -327,7 +327,7 @@ SERVICES: Final = (
     Bug(
         "exempt rows are purged",
         "rows of transactions that are open below the watermark are purged",
-        (Edit(f"{_STORE}.retain", "), joined.exempt)", "), ())"),),
+        (Edit(f"{_STORE}.retain", "), kept)", "), ())"),),
         "trip",
     ),
     Bug(
