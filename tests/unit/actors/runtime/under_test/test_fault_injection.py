@@ -68,6 +68,12 @@ def test_the_decline_fault_refuses_only_prepares():
     wrapped.finish(command(kind=Kind.COMMIT), {}, Anything(), Anything())
 
 
+def test_a_prepare_whose_rollback_needs_its_result_is_declined_in_all_attempts_or_none():
+    wrapped = faulty(decline=0.5, bound=operation(needs_result=True)).bound["x"]
+    answers = [wrapped.start(command(attempt=n), {}, Anything(), None) for n in range(1, 30)]
+    assert len(set(map(type, answers))) == 1
+
+
 def test_the_transient_fault_affects_every_kind_of_message():
     wrapped = faulty(transient=1.0).bound["x"]
     with pytest.raises(IndefiniteError, match="E_SERVICE_ERROR"):
