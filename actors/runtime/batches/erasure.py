@@ -29,9 +29,7 @@ def _advance(store: Store, runner: BatchRunner, request: EraseRequest) -> str | 
             locks = runner.locks
             if locks and (txn := next(filter(locks.rows_of, request.transactions), None)):
                 return f"it has not released the locks of {txn} yet"
-            late = {transaction for transaction, _ in store.late_rollbacks}
-            if txn := next(filter(late.__contains__, request.transactions), None):
-                return f"it needs a request of {txn} for up to ten minutes, to repeat its rollback"
+            store.remember_late_rows(request.transactions)
             return erase_ledger_rows(tables, request.transactions)
         # An idle service still has expired rows, which no operator can select any more.
         store.begin()

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.inquiries.inquirer import INQUIRIES_MAX
 from raytx.actors.runtime.inquiries.wounds import ServiceParts
@@ -88,8 +90,11 @@ class LateRollbacks:
         return [key for key in ready if key not in self._calling][:INQUIRIES_MAX]
 
     async def _begin(self, keys: list[Key]) -> None:
+        inquiries = self._runner.inquiries(keys).values()
         try:
-            answers = await self._parts.owner.ask(list(self._runner.inquiries(keys).values()))
+            answers = await self._parts.owner.ask(
+                [replace(one, is_finished=True) for one in inquiries]
+            )
         except IndefiniteError:
             # No shard has answered, so the next look asks again.
             return

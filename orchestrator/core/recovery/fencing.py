@@ -64,6 +64,9 @@ class UnknownTransactions:
 
     def still_unknown(self, inquiry: Inquiry, now_ms: int) -> bool:
         """Return whether the same inquiry was already received at least `after_ms` ago."""
+        if inquiry.is_finished:
+            # The step holds nothing, and its transaction may simply have expired.
+            return False
         key = (inquiry.transaction, inquiry.step)
         first_ms = self._first_ms.get(key)
         if first_ms is not None:

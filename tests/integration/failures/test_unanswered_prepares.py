@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from integration.hotel_app import Stay
 from integration.set_ups import SET_UPS, deployed
 from polling import WAIT_S, until
-from raytx import IndefiniteError, Operator, Settings, TransactionQuery, connect
+from raytx import Operator, Settings, TransactionQuery, connect
 from raytx.actors.runtime.inquiries import late_rollbacks
 from raytx.cli.main import cli
 from raytx.orchestrator.core.policy import late_requests
@@ -181,13 +181,15 @@ def test_a_late_rollback_outlasts_an_outage_but_not_for_ever(hotel, caplog, monk
     assert (hotel.rollbacks(), hotel.has_repeats()) == (2 + 3, False)
 
 
-def test_an_erasure_leaves_the_request_until_the_last_rollback(hotel):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_erasure_does_not_wait_for_the_late_rollbacks(hotel, caplog, restarts):
     hotel.abort()
     let_arrive(hotel.books)
-    query = TransactionQuery(key="by_reference/sdk_thread")
-    with pytest.raises(IndefiniteError, match="to repeat its rollback"):
-        Operator(hotel.client, timeout_s=1).forget(query, who="ann")
+    Operator(hotel.client).forget(TransactionQuery(key="by_reference/sdk_thread"), who="ann")
+    if restarts:
+        hotel.start()
+    caplog.clear()
     hotel.ahead_ms += 600_000
     until(hotel.has_repeats, expected=False)
-    assert hotel.books.rooms() == []
-    Operator(hotel.client).forget(query, who="ann")
+    # Only a restart takes the request away from them.
+    assert (bool(hotel.books.rooms()), "ask_failed" in caplog.text) == (restarts, False)
