@@ -93,3 +93,11 @@ def test_only_a_limited_number_of_recent_inquiries_is_remembered() -> None:
     # The oldest inquiry has been forgotten, so it is treated as new.
     assert not unknown.still_unknown(Inquiry(make_id(5, 7, 1, 0), "pay", 1), ALARM_AFTER_MS)
     assert unknown.still_unknown(Inquiry(make_id(5, 7, 1, UNKNOWN_MAX), "pay", 1), ALARM_AFTER_MS)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_the_question_for_a_late_rollback_raises_no_alarm(is_finished: bool) -> None:
+    unknown = UnknownTransactions(ALARM_AFTER_MS)
+    inquiry = Inquiry(make_id(1, 1, 1, 1), "pay", epoch=1, is_finished=is_finished)
+    assert not unknown.still_unknown(inquiry, 0)
+    assert unknown.still_unknown(inquiry, ALARM_AFTER_MS) is not is_finished
