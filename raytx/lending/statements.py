@@ -7,7 +7,7 @@ SQL, refuse that SQL instead of teaching them more grammar.
 import re
 from enum import Flag, auto
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final
 
 
 class Effect(Flag):
@@ -33,7 +33,6 @@ class Effect(Flag):
 
 _CACHED_CHARS_MAX: Final = 2_000
 _NO_CODE: Final = re.compile(r"""'[^']*'|("[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
-_FRAGMENT: Final = re.compile(r"""SQL\((['"])(.*?)\1\)""")
 _ADVISORY: Final = re.compile(r"pg_(?:try_)?advisory_", re.IGNORECASE)
 _CALL: Final = re.compile(r'(\w+)"?\s*\(')
 # A statement begins at one of these places, also in the body of a function.
@@ -74,8 +73,7 @@ def text_of(statement: object) -> str:
         return statement
     if isinstance(statement, bytes):
         return statement.decode(errors="replace")
-    fragments = (found[2] for found in _FRAGMENT.finditer(repr(statement)))
-    return " x ".join(fragments).replace("\\n", " ") or "unknown"
+    return _text_of_part(statement)
 
 
 def effects_of(text: str, parameters: object = None) -> Effect:
@@ -111,6 +109,22 @@ def session_names(text: str) -> set[str]:
     """Return the settings that a statement changes for longer than its transaction."""
     calls = re.findall(r"set_config\s*\(\s*'([\w.]+)'[^;()]*false", text.lower())
     return {*_SESSION_NAME.findall(code_of(text)), *calls}
+
+
+def _text_of_part(part: Any) -> str:
+    """Spell out an object of `psycopg.sql` or `psycopg2.sql`, without a connection or values."""
+    kinds = {kind.__name__ for kind in type(part).__mro__}
+    if "Composable" not in kinds:
+        return "unknown"
+    if "Composed" in kinds:
+        return "".join(map(_text_of_part, part))
+    if "SQL" in kinds:
+        return str(part.as_string(None))
+    if "Identifier" in kinds:
+        # Only the `repr` shows the names in every version of both drivers.
+        _, *names = re.findall(r"\w+", repr(part))
+        return ".".join(f'"{name}"' for name in names)
+    return " x "
 
 
 def _read(text: str) -> tuple[Effect, tuple[str, ...]]:

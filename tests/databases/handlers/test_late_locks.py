@@ -30,6 +30,12 @@ LOCKS = [
     "SELECT 1; LOCK notes IN ROW SHARE MODE",
     "DO $$ BEGIN PERFORM FROM notes FOR UPDATE; END $$",
     composed.SQL("SELECT FROM {} FOR UPDATE").format(composed.Identifier("notes")),
+    composed.SQL("SELECT FROM notes -- all of them\nFOR UPDATE"),
+    composed.SQL("SELECT FROM notes\n\tFOR UPDATE"),
+    composed.SQL("""SELECT FROM "notes" WHERE name IN ('a') FOR UPDATE"""),
+    composed.SQL("SELECT FROM notes FOR {}").format(composed.SQL("SHARE")),
+    composed.SQL("SELECT {}()").format(composed.Identifier("take")),
+    composed.SQL("INSERT INTO {} VALUES ('a')").format(composed.Identifier("public", "guarded")),
     "SELECT take()",
     "SELECT outer_take()",
     "INSERT INTO guarded VALUES ('a')",
@@ -98,6 +104,7 @@ def test_statements_without_a_lock_need_no_level(steps_at):
     statements = [
         "SELECT 'for update' FROM guarded -- for share",
         "SELECT FROM travel_advisory_levels",
+        composed.SQL("SELECT {}").format(composed.Literal("SQL('for update')")),
         "INSERT INTO notes VALUES ('a') ON CONFLICT (name) DO UPDATE SET parent = NULL",
         "UPDATE notes SET parent = name",
     ]
