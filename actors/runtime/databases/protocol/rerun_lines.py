@@ -102,12 +102,13 @@ class _Line:
             entry.has_no_caller = False
             self.add(entry)
 
-    def note_loss(self, entry: SqlEntry, to_outsiders: int) -> None:
+    def note_loss(self, entry: SqlEntry, to_outsiders: int, now_ms: int) -> None:
         self.lost_since_win += 1
         self.lost = Losses(
             runs=self.lost.runs + 1,
             to_outsiders=self.lost.to_outsiders + to_outsiders,
             since_ms=self.lost.since_ms if self.lost.runs else entry.lane_ms,
+            outsider_ms=now_ms if to_outsiders else self.lost.outsider_ms,
         )
 
     def note_win(self, turn: _Turn) -> None:
@@ -168,19 +169,23 @@ class RerunLines:
         self._losses: dict[str, _Loss] = {}
         self._lines: dict[LineName, _Line] = {}
 
-    def note_loss(self, entry: SqlEntry, cause: FailureCause) -> None:
+    def note_loss(self, entry: SqlEntry, cause: FailureCause, now_ms: int) -> None:
         to_outsiders = 0 if self._has_rival(entry) else 1
         lost = Losses(
             runs=entry.lost.runs + 1,
             work_ms=entry.lost.work_ms + entry.work_ms,
             to_outsiders=entry.lost.to_outsiders + to_outsiders,
             since_ms=entry.lost.since_ms if entry.lost.runs > 1 else entry.lane_ms,
+            latest_ms=now_ms,
+            outsider_ms=now_ms if to_outsiders else entry.lost.outsider_ms,
         )
         if line := self._line_of_turn(entry):
-            line.note_loss(entry, to_outsiders)
+            line.note_loss(entry, to_outsiders, now_ms)
             # One flow's proof is enough, or each would keep all others out to get its own.
-            if line.lost.to_outsiders and not lost.to_outsiders:
-                lost = lost._replace(to_outsiders=1)
+            if line.lost.outsider_ms > lost.outsider_ms:
+                lost = lost._replace(
+                    to_outsiders=lost.to_outsiders or 1, outsider_ms=line.lost.outsider_ms
+                )
         self._remember(entry, cause, lost)
         entry.has_lost = True
 
@@ -195,12 +200,12 @@ class RerunLines:
         loss = self._losses.get(transaction)
         return loss.lost if loss else Losses()
 
-    def is_starved(self, entry: SqlEntry, now_ms: int) -> bool:
+    def is_starved(self, entry: SqlEntry) -> bool:
         """Whether a loser cannot win. The flows in a long line need not each find that out."""
-        if rules.is_starved(self.lost_by(entry.transaction), now_ms):
+        if rules.is_starved(self.lost_by(entry.transaction)):
             return True
         line = self._line_of_turn(entry)
-        return line is not None and entry.lost.runs > 0 and rules.is_starved(line.lost, now_ms)
+        return line is not None and entry.lost.runs > 0 and rules.is_starved(line.lost)
 
     def admit(self, entry: SqlEntry, now_ms: int) -> bool:
         """Put an entry in a line if it follows a lost run or would lose; return whether it is."""
