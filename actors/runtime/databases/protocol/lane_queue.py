@@ -6,6 +6,7 @@ The oldest flow goes first, with these exceptions:
   always leaves as large a share of all lanes to those others.
 - A flow that has lost a serialization conflict first waits for its turn; see `RerunLines`.
 - If it keeps losing, has lost much work, or its calls keep being replaced, it runs *alone*.
+  The flows that one such loser has kept out go before the next.
 - A flow that one more crash would put in quarantine runs alone too, so that the crash is its own.
 - Flows that wait for a stuck or popular row are limited by `Crowds`.
 """
@@ -52,12 +53,16 @@ class LaneQueue:
         self._last: _Heap = []
         # How many lanes have gone to the first queue since the last queue got one.
         self._passes = 0
+        # The highest ticket so far, and the highest while a loser was last keeping all others out.
+        self._latest_ticket = 0
+        self._kept_out_ticket = 0
 
     def limit(self, lanes: int) -> None:
         self._lanes_max = min(lanes, self._lanes)
         self.crowds.lanes = self._lanes_max
 
     def add(self, entry: SqlEntry, now_ms: int) -> None:
+        self._latest_ticket = max(self._latest_ticket, entry.ticket)
         if not self.lines.admit(entry, now_ms):
             self._push(entry)
 
@@ -87,7 +92,10 @@ class LaneQueue:
             self._push(entry)
         if len(self._running) >= self._lanes_max or not (self._first or self._last):
             return None
-        rivals = _Rivals(self._recent(now_ms))
+        recent = list(self._recent(now_ms))
+        if any(rules.keeps_all_out(entry.lost) for entry in recent):
+            self._kept_out_ticket = self._latest_ticket
+        rivals = _Rivals(recent)
         first = self._next(self._first, rivals)
         is_due = self._last and (first is None or self._passes >= SHARE - 1)
         last = self._next(self._last, rivals) if is_due and not self._full_share() else None
@@ -129,7 +137,7 @@ class LaneQueue:
             _, _, entry = queued
             if not self._is_live(entry):
                 continue
-            if self._ahead_of(entry):
+            if self._ahead_of(entry) or self._lets_others_first(entry, rivals):
                 passed_over.append(queued)
             elif rivals.exclude(entry) and not self._has_other_lane(entry):
                 passed_over.append(queued)
@@ -140,6 +148,14 @@ class LaneQueue:
         for queued in passed_over:
             heappush(heap, queued)
         return found
+
+    def _lets_others_first(self, entry: SqlEntry, rivals: _Rivals) -> bool:
+        """Long steps that ran alone back to back would make all newer orders time out."""
+        if not rules.keeps_all_out(entry.lost):
+            return False
+        kept_out = (one for *_, one in self._first if one.ticket <= self._kept_out_ticket)
+        others = (one for one in kept_out if self._is_live(one) and _level(one) < ALONE)
+        return any(not (rivals.exclude(one) or self._ahead_of(one)) for one in others)
 
     def _has_other_lane(self, entry: SqlEntry) -> bool:
         """A direct step of a running flow is never kept out, since others await that flow's end."""
