@@ -107,8 +107,9 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         "A handler takes a row or advisory lock on PostgreSQL, and its service names no isolation "
         "level. Or it sends `LOCK TABLE` above `READ COMMITTED`. Either way, it would read the "
         "data from before its lock.",
-        "Set `transaction_isolation` to `READ COMMITTED`. For rows that no other program writes, "
-        "`SERIALIZABLE` works with row and advisory locks too.",
+        "Set `transaction_isolation` to `READ COMMITTED`, and let all handlers lock the rows on "
+        "which they base a decision. For rows that no other program writes, `SERIALIZABLE` works "
+        "with row and advisory locks too.",
     ),
     Hazard.ENDED_SETTING: HazardEntry(
         HazardScope.SERVICE,

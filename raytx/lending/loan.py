@@ -63,7 +63,8 @@ _LATE_LOCK: Final = (
 _UNNAMED_LEVEL: Final = (
     "a statement takes a lock, itself or through a function or trigger. At the default level, a "
     "step reads the data from before its locks. Set the service's transaction_isolation to "
-    '"READ COMMITTED" if other programs write these rows, and otherwise to that or "SERIALIZABLE"'
+    '"READ COMMITTED" if other programs write these rows, and otherwise to "SERIALIZABLE". At '
+    '"READ COMMITTED", all its handlers must lock each row on which they base a decision'
 )
 
 

@@ -59,6 +59,7 @@ def check_asks_for_level(answer):
         "test_late_locks.py, line",
         "transaction_isolation",
         "READ COMMITTED",
+        "all its handlers must lock",
     )
 
 

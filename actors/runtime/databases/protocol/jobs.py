@@ -151,7 +151,7 @@ def behind_outsiders(service: str, text: str) -> str:
     return clipped(
         f"another program or service keeps changing the rows that {service!r} needs ({text}). Set "
         'the service\'s transaction_isolation to "READ COMMITTED", at which a step waits for such '
-        "writers, and lock each row that a step reads and then changes"
+        "writers. Then all its handlers must lock each row on which they base a decision"
     )
 
 
