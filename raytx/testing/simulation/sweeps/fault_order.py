@@ -56,7 +56,7 @@ def lost_answers(app: App, base: TrialResult) -> list[Trial]:
 def _outside_faults(app: App, base: TrialResult) -> Iterator[NamedTrial]:
     for service, count in base.calls.items():
         operations = getattr(app.by_service[service], "bound", {}).values()
-        delay_ms = min(_DELAY_MS, *(operation.call_ms_max for operation in operations))
+        delay_ms = min([_DELAY_MS, *(operation.call_ms_max for operation in operations)])
         for nth in range(1, count + 1):
             for fault in _PROVIDER_FAULTS:
                 outside = ProviderFault(service, fault, nth, delay_ms)
