@@ -39,7 +39,8 @@ def once_it_may(shop: Shop, data: dict[str, object]) -> Outcome:
 
 @pytest.mark.slow
 def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[..., Shop]) -> None:
-    shop = shop_of(SETTINGS)
+    # A flow would be admitted, because it may have a fallback.
+    shop = shop_of(SETTINGS, app="raytx.actors.shop.saga:app")
     assert shop.client.submit("place_order", order()).outcome(WAIT_S).committed
     assert until(lambda: payment_breaker(shop))["state"] == "closed"
     (pid,) = [status["pid"] for status in shop.statuses() if status["role"] == "payment"]
