@@ -54,8 +54,15 @@ _NEW_LOOPS: Final = ("asyncio:new_event_loop", "asyncio.events:new_event_loop")
 _SUBMIT: Final = "concurrent.futures:ThreadPoolExecutor.submit"
 # AnyIO's workers get the context of each job. The other thread only joins those of a loop's pool.
 _HARMLESS_THREADS: Final = ("AnyIO worker thread", "(_do_shutdown)")
+# Sentry starts its threads with the first report, and they send nothing to a provider.
+_SENTRY: Final = "sentry_sdk."
 # These build semaphores, queues and futures from conditions.
-_USERS_OF_CONDITIONS: Final = ("threading", "queue", "concurrent.futures._base")
+_USERS_OF_CONDITIONS: Final = (
+    "threading",
+    "queue",
+    "concurrent.futures._base",
+    "sentry_sdk._queue",
+)
 _OF_THE_INTERNET: Final = (socket.AF_INET, socket.AF_INET6)
 
 
@@ -204,11 +211,17 @@ def _noting_tasks(own_create_task: _Function) -> _Function:
 def _noting_threads(own_start: _Function) -> _Function:
     @wraps(own_start)
     def start(thread: Thread) -> None:
-        if not thread.name.endswith(_HARMLESS_THREADS):
+        if SENT.get() and not _is_harmless(thread):
             _note()
         unwatched(own_start, thread)
 
     return start
+
+
+def _is_harmless(thread: Thread) -> bool:
+    target = getattr(thread, "_target", None)
+    module = getattr(target, "__module__", None) or ""
+    return thread.name.endswith(_HARMLESS_THREADS) or module.startswith(_SENTRY)
 
 
 def _with_visible_writes(new_event_loop: _Function) -> _Function:

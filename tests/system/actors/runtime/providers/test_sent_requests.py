@@ -3,9 +3,12 @@
 import smtplib
 import socket
 import sys
+import threading
+from contextlib import closing
 from types import ModuleType
 
 import pytest
+import sentry_sdk
 from pydantic import BaseModel
 
 from polling import WAIT_S, until
@@ -54,6 +57,21 @@ async def test_a_compiled_client_that_cannot_be_watched_counts_once_it_is_import
     imports = lambda: monkeypatch.setitem(sys.modules, name, ModuleType(name))  # noqa: E731
     assert not await is_unsent(refusing, imports)
     assert not await is_unsent(refusing)
+
+
+@pytest.mark.parametrize("is_sentrys", [True, False])
+async def test_a_report_to_sentry_is_no_request_to_the_provider(refusing, is_sentrys):
+    dsn = f"http://key@127.0.0.1:{refusing}/1"
+    client = sentry_sdk.Client(dsn, default_integrations=False, http_proxy="", shutdown_timeout=0)
+
+    def report():
+        client.capture_event({"message": "the provider is down"})
+        if not is_sentrys:
+            threading.Thread(target=int).start()
+
+    with closing(client):
+        # The first report starts Sentry's thread, and the second only wakes it.
+        assert [await is_unsent(refusing, report) for _ in range(2)] == [is_sentrys] * 2
 
 
 def parked_codes(client):
