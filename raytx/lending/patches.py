@@ -82,6 +82,8 @@ _FOR_CALLS: Final = (
     "threading:Condition.notify_all",
     "threading:Event.wait",
     "threading:Thread.start",
+    # To overlook the process that Python starts to describe the machine.
+    "platform:platform",
     # To notice the use of a compiled client, for each one that the process has imported.
     "grpc._common:serialize",
     "MySQLdb.connections:Connection.query",

@@ -142,6 +142,7 @@ def _install() -> None:
         **dict.fromkeys(_NOTIFIES, _noting_signals),
         **dict.fromkeys(_NEW_LOOPS, _with_visible_writes),
         "asyncio:BaseEventLoop.create_task": _noting_tasks,
+        "platform:platform": _not_noting,
         "queue:Queue.put": partial(_noting, counts=_is_work),
         "threading:Thread.start": _noting_threads,
         _SUBMIT: _passing_on,
@@ -169,6 +170,16 @@ def _noting(function: _Function, counts: Callable[..., bool] | None = None) -> _
         return function(*values, **options)
 
     return noted
+
+
+def _not_noting(describe_machine: _Function) -> _Function:
+    """SDKs such as Stripe's describe the machine in a header, which starts `uname` once."""
+
+    @wraps(describe_machine)
+    def describe(*values: Any, **options: Any) -> Any:
+        return unwatched(describe_machine, *values, **options)
+
+    return describe
 
 
 def _is_connection(sender: socket.socket, /, *_values: Any, **_options: Any) -> bool:

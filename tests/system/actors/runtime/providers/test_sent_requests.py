@@ -2,6 +2,7 @@
 
 import smtplib
 import socket
+import subprocess
 import sys
 import threading
 from contextlib import closing
@@ -15,6 +16,25 @@ from polling import WAIT_S, until
 from raytx import App, Flow, HttpService, TransactionQuery, Tx, connect
 from raytx.actors.runtime.providers import compiled_clients
 from raytx.actors.runtime.providers.sent_requests import SentRequests
+
+FIRST_CALL_TO_STRIPE = """
+import asyncio, os, sys, stripe
+from raytx.actors.runtime.providers.sent_requests import SentRequests
+
+os.environ["no_proxy"] = "*"
+addresses = {"api": f"http://127.0.0.1:{sys.argv[1]}"}
+client = stripe.StripeClient("sk_test_1", base_addresses=addresses, max_network_retries=0)
+sent = SentRequests()
+
+async def call():
+    client.raw_request("get", "/v1/customers")
+
+try:
+    asyncio.run(sent.watch(call))
+except stripe.APIConnectionError as error:
+    sys.exit(0 if sent.is_unsent(error) else "it counts as sent")
+sys.exit("it has connected")
+"""
 
 
 class Nothing(BaseModel): ...
@@ -72,6 +92,11 @@ async def test_a_report_to_sentry_is_no_request_to_the_provider(refusing, is_sen
     with closing(client):
         # The first report starts Sentry's thread, and the second only wakes it.
         assert [await is_unsent(refusing, report) for _ in range(2)] == [is_sentrys] * 2
+
+
+def test_the_first_call_of_stripes_sdk_counts_as_unsent(refusing):
+    """It describes the machine, for which Python starts `uname` once in each process."""
+    subprocess.run([sys.executable, "-c", FIRST_CALL_TO_STRIPE, str(refusing)], check=True)
 
 
 def parked_codes(client):
