@@ -193,3 +193,24 @@ def test_an_erasure_does_not_wait_for_the_late_rollbacks(hotel, caplog, restarts
     until(hotel.has_repeats, expected=False)
     # Only a restart takes the request away from them.
     assert (bool(hotel.books.rooms()), "ask_failed" in caplog.text) == (restarts, False)
+
+
+def test_an_order_that_expires_as_it_ends_gets_its_late_rollbacks(hotel, tmp_path, caplog):
+    """A flow that has slept for longer than the retention period leaves the log that soon."""
+    hotel.data = tmp_path / "data"
+    hotel.start(retention_ms=1_000)
+    hotel.abort()
+
+    def has_expired():
+        hotel.client.submit("forgetful", Stay(folder=str(tmp_path), trouble="")).outcome(WAIT_S)
+        return not hotel.client.transactions(TransactionQuery(flow="by_reference")).answer()
+
+    def pass_time():
+        hotel.ahead_ms += 600_000
+        return "late_rollback_failed" in caplog.text or not hotel.has_repeats()
+
+    until(has_expired)
+    let_arrive(hotel.books)
+    until(pass_time)
+    assert hotel.books.rooms() == []
+    assert len(set(hotel.books.calls("rollback"))) == 1
