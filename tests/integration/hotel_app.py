@@ -196,12 +196,14 @@ def _flow(hotel, name, *, falls_back=False):
 
 
 by_reference = ByReference()
+without_keys = WithoutKeys()
 app = App(
     flows=[
         book_and_greet,
         _flow(by_reference, "by_reference"),
         _flow(by_reference, "sleeping", falls_back=True),
         _flow(ById(), "by_id"),
-        _flow(WithoutKeys(), "without_keys"),
+        _flow(without_keys, "without_keys"),
+        _flow(without_keys, "sleeping_without_keys", falls_back=True),
     ]
 )

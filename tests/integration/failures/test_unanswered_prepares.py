@@ -214,3 +214,12 @@ def test_an_order_that_expires_as_it_ends_gets_its_late_rollbacks(hotel, tmp_pat
     until(pass_time)
     assert hotel.books.rooms() == []
     assert len(set(hotel.books.calls("rollback"))) == 1
+
+
+def test_a_hold_that_a_sleeping_flow_cannot_release_is_logged(hotel, tmp_path, caplog):
+    """Its step is parked only after the decision, which may be months away."""
+    hotel.books = start(hotel.client, "sleeping_without_keys", tmp_path, "lost")
+    # The fixture would otherwise wait for a late request.
+    hotel.books.switch_on("arrived")
+    until(lambda: "whose result its rollback needs" in caplog.text)
+    assert (len(hotel.books.calls("prepare")), len(hotel.books.rooms())) == (1, 1)
