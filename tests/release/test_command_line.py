@@ -9,6 +9,7 @@ import pytest
 
 from release.command_line import commands, parse
 from release.folders import FOLDERS, PINNED
+from release.upgrade_steps import upgraded_commands
 
 LINES = (FOLDERS[PINNED] / "command_lines.txt").read_text(encoding="utf-8").splitlines()
 
@@ -46,7 +47,7 @@ def fits(before: dict[str, Any], after: dict[str, Any]) -> bool:
 def test_every_released_command_and_flag_exists() -> None:
     then = json.loads((FOLDERS[PINNED] / "commands.json").read_text(encoding="utf-8"))
     assert len(then) > 20
-    assert missing(then, commands()) == []
+    assert missing(upgraded_commands(then), commands()) == []
 
 
 @pytest.mark.parametrize(

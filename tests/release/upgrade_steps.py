@@ -27,6 +27,11 @@ def upgraded_names(names: dict[str, Any]) -> dict[str, Any]:
     return names | {"raytx:Call": call | {"parameters": parameters}}
 
 
+def upgraded_commands(commands: dict[str, Any]) -> dict[str, Any]:
+    load = {name: one for name, one in commands["raytx load"].items() if one["typed"] != ["--flow"]}
+    return commands | {"raytx load": load}
+
+
 def upgrade_database_services(folder: Path) -> None:
     """Make each service in a folder's code, templates and pages name the level and the protocol that it has had.
 

@@ -19,7 +19,7 @@ def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_
     data = tmp_path / "data"
     path = f"raytx.checkers.list_append:{name}"
     with running(data, path):
-        load = ["--workload", "append", "--flow", "--orders", 300, "--concurrency", 32]
+        load = ["--workload", "append", "--orders", 300, "--concurrency", 32]
         ended = raytx("load", "--data", data, "--app", path, *load, "--json")
     assert ended.stdout, ended.stderr
     result = LoadResult.model_validate_json(ended.stdout)
