@@ -200,6 +200,8 @@ def _stable(effects: Effects) -> dict[str, Any]:
         "urgent": sorted(effects.urgent),
         "fenced": sorted(effects.fenced),
         "log_events": [event._replace(traceback="") for event in effects.log_events],
+        # These only restate the records, for the log's lines.
+        "endings": [],
     }
     return {name: value for name, value in fields.items() if value}
 
