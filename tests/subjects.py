@@ -209,7 +209,9 @@ def subjects_in(file: str) -> set[str]:
     path = ROOT / "tests" / file
     text = path.read_text(encoding="utf-8") if path.is_file() else ""
     is_about_databases = file.startswith(("databases/", "replicas/"))
-    may_start_ray = "on_ray" in text or (is_in_ray_folder(file) and "slow" in text)
+    # One of the `SET_UPS` is a slow test on Ray.
+    may_be_slow = "slow" in text or "SET_UPS" in text
+    may_start_ray = "on_ray" in text or (is_in_ray_folder(file) and may_be_slow)
     found = {
         subject_of(file),
         subject_of(file, needs_mysql=is_about_databases and _mentions_mysql(text)),
