@@ -46,7 +46,7 @@ class Turns(Service):
         """
         _check_take(tx._asked.checked(), [key, *more])  # noqa: SLF001 - this is a part of `Tx`
         keys = sorted({str.__str__(one) for one in (key, *more)})
-        request = TurnRequest(transaction=tx.transaction, keys=tuple(keys))
+        request = TurnRequest(transaction=tx._id, keys=tuple(keys))  # noqa: SLF001
         if not await tx.step(self.prepare_turn, request):
             await tx.step(self.prepare_turn_wait, request)
 

@@ -27,7 +27,6 @@ from raytx.orchestrator.definitions.definition import BuilderError, Context, Ste
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.parameters import decode_named
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import Parent
 
 REQUEST_CHARS_MAX: Final = 400
 
@@ -101,10 +100,7 @@ def may_send(
     if step not in txn.lost_run.served:
         return True
     confirmed = confirmation(step, request)
-    # A child that has begun again, which `due_ms` shows, has its input from a parent that may
-    # have run again too.
-    has_new_input = txn.begun.due_ms and isinstance(txn.begun.origin, Parent)
-    if confirmed in txn.lost_run.finding or (not has_new_input and is_certain()):
+    if confirmed in txn.lost_run.finding or (not txn.begun.may_have_new_input and is_certain()):
         return True
     shown = clipped(str(redact(decode_named(request))), REQUEST_CHARS_MAX) if request else "unknown"
     call.enforce(txn, loss_rules.on_doubted_request(step, confirmed, shown))

@@ -5,11 +5,14 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.batches import BATCH_FLOW, BATCH_SERVICE
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import Parent, Tick
-from raytx.orchestrator.wire.records import Record
+from raytx.orchestrator.wire.records import Begun, Record, StoredTransaction, TransactionState
 from unit.orchestrator.transaction_log.log_bench import COMMIT, DAY, NOW, begun, decided, statuses
 
 PARENT = make_id(NOW, 7, 1, 1)
@@ -49,3 +52,29 @@ def test_a_start_or_tick_is_repeated_only_if_its_transaction_was_lost(origin) ->
     assert start(primary, 2) == ["STORED"]
     assert start(Journal("log", primary.entries), 3) == ["ALREADY_SENT"]
     assert start(lagging, 2) == ["STORED"]
+
+
+def child_of(parent: StoredTransaction, step: str) -> Begun:
+    loss = LastLoss(2, NOW + 10, (Loss(NOW + 10, NOW + 5, 0, 0, is_counted=False),))
+    child = replace(begun(make_id(NOW + 20, 7, 2, 2), "child"), origin=Parent(PARENT, step))
+    return loss.doubt_of(parent).passed_to(child)
+
+
+@pytest.mark.parametrize(("decided_ms", "is_new"), [(NOW + 1, False), (NOW + 11, True)])
+def test_only_a_parent_that_commits_after_the_loss_may_change_an_input(decided_ms, is_new) -> None:
+    commit = replace(decided(PARENT, COMMIT), at_ms=decided_ms)
+    parent = StoredTransaction(begun(PARENT, "parent"), TransactionState.COMMITTING, commit)
+    assert child_of(parent, "start").may_have_new_input is is_new
+
+
+@pytest.mark.parametrize(
+    ("due_ms", "step", "is_new"),
+    [(0, BATCH_SERVICE, False), (0, "then", True), (NOW + 5, BATCH_SERVICE, True)],
+    ids=["a child", "the counts", "a batch that has begun again"],
+)
+def test_a_batch_from_the_restored_log_gives_its_children_the_same_input(due_ms, step, is_new):
+    batch = replace(
+        begun(PARENT, "batch"), saga=BATCH_FLOW, origin=Parent("", "start"), due_ms=due_ms
+    )
+    parent = StoredTransaction(batch, TransactionState.PREPARING)
+    assert child_of(parent, step).may_have_new_input is is_new

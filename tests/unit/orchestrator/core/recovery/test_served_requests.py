@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from raytx import Saga, Step, StepError, WaitTimeout
+from raytx import Saga, Service, State, Step, StepError, WaitTimeout
 from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import (
@@ -15,6 +15,7 @@ from unit.orchestrator.core.flows.flow_bench import (
     _reply,
     add,
     approval,
+    flow_of,
     ship,
     stock,
     take,
@@ -22,6 +23,17 @@ from unit.orchestrator.core.flows.flow_bench import (
 from unit.orchestrator.core.lost_commits import lose_commits
 
 PARKED = [("", "E_FAILOVER")]
+
+
+class Checker(Service):
+    name = "checker"
+
+    def prepare_check(self, state: State, request: Number) -> bool: ...
+    def commit_check(self, state: State, request: Number, result: bool) -> None: ...
+    def rollback_check(self, state: State, request: Number, result: bool) -> None: ...
+
+
+checker = Checker()
 
 
 def pay(tx, n):
@@ -182,6 +194,32 @@ def test_a_request_may_rest_on_results_and_times_that_the_log_has():
     lose_commits(bench).act(ActKind.RETRY, served=("pay",))
     bench.signal()
     assert bench.stored().state.name == "COMMITTED"
+
+
+def retried_with_checks(price_of, checks=1) -> FlowBench:
+    async def flow(tx, _):
+        await tx.wait(approval)
+        answers = [await tx.step(checker.prepare_check, Number()) for _ in range(checks)]
+        if price := price_of(*answers):
+            await pay(tx, price)
+
+    services = [stock, checker]
+    bench = FlowBench(flow_of(flow, services=services), external={("stock", "take")})
+    serve = bench._serve
+    yes = {"status": Status.YES, "result": encode_plain(True)}
+    bench._serve = lambda one: (
+        _reply(one, **yes) if (one.operation, one.kind) == ("check", Kind.PREPARE) else serve(one)
+    )
+    bench.submit()
+    lose_commits(bench).act(ActKind.RETRY, served=("pay",))
+    bench.signal()
+    return bench
+
+
+def test_a_lost_boolean_may_decide_whether_to_pay_but_not_how_much():
+    assert retried_with_checks(lambda is_due: 7 if is_due else 0).stored().state.name == "COMMITTED"
+    assert_needs_confirmation(retried_with_checks(lambda is_due: 7 if is_due else 8))
+    assert_needs_confirmation(retried_with_checks(lambda a, b: (8, 0, 7)[a + b], checks=2))
 
 
 def timed_out(receive, on_event) -> FlowBench:
