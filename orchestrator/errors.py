@@ -160,6 +160,8 @@ class ErrorCode(StrEnum):
     DISK_FULL = "E_DISK_FULL"
     TRACE_ROW = "E_TRACE_ROW"
     PAUSED = "E_PAUSED"
+    SALES_HELD = "E_SALES_HELD"
+    KEY_LOST = "E_KEY_LOST"
     POSITION_EXPIRED = "E_POSITION_EXPIRED"
     POSITION_LOST = "E_POSITION_LOST"
     NOT_RESOLVABLE = "E_NOT_RESOLVABLE"
@@ -441,6 +443,17 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "retry with the same key once it is resumed; `raytx status` shows who paused it",
         aborted_remedy=f"wait until it is resumed, {_NEW_KEY}",
         parked_remedy="run `raytx resume`; the step is retried automatically",
+    ),
+    ErrorCode.SALES_HELD: CatalogueEntry(
+        "a failover or restore has lost commits, and raytx cannot yet tell new orders from lost "
+        "ones, so this submit started nothing. An earlier submit of the key may have paid",
+        "retry with the same key, never with a new one; an operator must run `raytx reconcile`",
+    ),
+    ErrorCode.KEY_LOST: CatalogueEntry(
+        "the key belongs to an order that a failover or restore has lost, and that may have paid",
+        "look the order up at its provider; if it was not served and is still wanted, submit it "
+        "with a new key",
+        field="key",
     ),
     ErrorCode.POSITION_EXPIRED: CatalogueEntry(
         "the consumer of the change feed is too far behind: commits that it has not read are older "

@@ -86,6 +86,7 @@ class ShardMeter:
         _locks(figures, core)
         figures.value("wakes", core.wakes)
         figures.value("stuck_schedules", sum(bool(scheduler.code) for scheduler in schedulers))
+        figures.value("sales_held", int(core.repeats.holds_sales))
         self._events(figures)
         figures.value("append_queue", appender.waiting)
         figures.histogram("append_records", appender.appended)

@@ -23,6 +23,14 @@ LATE_CANCELS_MS: Final = "late_cancels_ms"
 # The meta value with the time at which older data got format 28 or 29, and otherwise 0. Since then,
 # services have noted their calls to providers, and callers' transactions have had identities.
 UPGRADED_MS: Final = "upgraded_ms"
+# The meta value with the time at which older data got format 30 or 31, and otherwise 0. Since then,
+# the identities of callers' transactions have begun with the marks of their keys.
+MARKS_SINCE_MS: Final = "marks_since_ms"
+# The meta value with the time of the latest loss after which a release before format 30 has run,
+# and otherwise 0. Such a loss holds up no new work.
+EARLIER_LOSS_MS: Final = "earlier_loss_ms"
+# The meta value with the time of the latest loss after which sales have been resumed, if any.
+SALES_RESUMED_MS: Final = "sales_resumed_ms"
 # The meta value with the `location_name` at which the log last ran; see `outside_marks`.
 LOCATION: Final = "location"
 # The meta value with the highest loss epoch that the log has put into an outside mark, if any.
@@ -43,13 +51,15 @@ class Restore(NamedTuple):
     """The first start from a backup or, in a copy, a failover of the original's database.
 
     The start was at `at_ms`, and the backup is from `kept_ms` (both Unix ms). `epoch` is higher
-    than every epoch before the restore, and `sequence` is the backup's last record, or 0.
+    than every epoch before the restore, and `sequence` is the backup's last record, or 0. For
+    `is_listed`, see `Loss`.
     """
 
     at_ms: int
     kept_ms: int
     epoch: int
     sequence: int
+    is_listed: bool = False
 
 
 def decode_restores(stored: Any, damaged: Callable[[str], DefiniteError]) -> list[Restore]:

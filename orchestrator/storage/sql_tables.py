@@ -43,6 +43,7 @@ from raytx.orchestrator.storage.tables import (
     BEFORE_SLEEPERS,
     CALL_COLUMNS,
     LOCK_COLUMNS,
+    LOST_MARKS,
     OPEN_STATES,
     VOTE_COLUMNS,
     Columns,
@@ -358,6 +359,9 @@ class SqlLogTables(LogTables):
 
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         return count_queues(self.sql)
+
+    def lost_marks(self) -> set[str]:
+        return {mark for (mark,) in self.sql.rows(LOST_MARKS)}
 
     def vote_rows(self) -> list[Columns]:
         return load_vote_rows(self.sql)

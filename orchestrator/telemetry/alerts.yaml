@@ -9,6 +9,12 @@ groups:
         annotations:
           summary: "{{ $value }} transactions are parked ({{ $labels.deployment }})"
           description: "A step failed for longer than its budget, or contradicts its ledger, or a flow that has waited or has no caller met a bug or an outage. `raytx list --parked` says which and why."
+      - alert: RaytxSalesHeld
+        expr: max by (deployment) (ray_raytx_sales_held) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Sales are held after a failover or restore ({{ $labels.deployment }})"
+          description: "New orders that would call a provider are refused until the lost orders are known. Run `raytx reconcile`."
       - alert: RaytxAbortedWithoutCaller
         expr: max by (deployment) (ray_raytx_aborted_without_caller) > 0
         labels: {severity: critical}

@@ -96,6 +96,7 @@ _SHARD = (
     _histogram("append_records", "Records per append"),
     _histogram("append_ms", "Time until an append is durable, including retries"),
     _gauge("stuck_schedules", "Schedules that cannot start their next tick"),
+    _gauge("sales_held", "1 while a loss of commits keeps new orders from the providers, else 0"),
     _gauge("partitions", "Partitions that a shard holds"),
 )
 _LOG = (

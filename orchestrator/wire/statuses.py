@@ -206,6 +206,8 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     recent_decisions: dict[str, list[RecentDecision]] = {}
     # The flows of which no further sleeper can wake.
     crowded: list[str] = []
+    # Whether a loss of commits keeps new orders from the providers.
+    holds_sales: bool = False
     # By error code.
     refusals: dict[str, RefusedSubmits] = {}
     failing: list[FailingStep] = []

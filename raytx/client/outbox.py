@@ -40,6 +40,7 @@ _PASSING: Final = (
     ErrorCode.OVERLOADED,
     ErrorCode.DRAINING,
     ErrorCode.PAUSED,
+    ErrorCode.SALES_HELD,
     ErrorCode.UNAVAILABLE,
     ErrorCode.DISK_FULL,
 )

@@ -107,6 +107,7 @@ _ABOUT_THE_KEY: Final = (
     ErrorCode.INVALID_KEY,
     ErrorCode.KEY_CONFLICT,
     ErrorCode.KEY_SPENT,
+    ErrorCode.KEY_LOST,
     ErrorCode.KEY_ABORTED,
 )
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}

@@ -11,6 +11,7 @@ tests:
       - {series: 'ray_raytx_aborted_without_caller{actor="log"}', values: '0x80'}
       - {series: 'ray_raytx_skipped_ticks{actor="log"}', values: '0x80'}
       - {series: 'ray_raytx_stuck_schedules{actor="shard-0"}', values: '0x80'}
+      - {series: 'ray_raytx_sales_held{actor="shard-0"}', values: '0x80'}
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="b"}', values: '0x80'}
       - {series: 'ray_raytx_in_doubt{actor="service-payment",service="payment"}', values: '0x80'}
       - {series: 'ray_raytx_disk_free_bytes{actor="log"}', values: '5e10x80'}
@@ -28,6 +29,7 @@ tests:
       - {series: 'ray_raytx_transactions_total{actor="shard-0",saga="order",outcome="aborted",code="E_WAIT_TIMEOUT"}', values: '0+500x80'}
     alert_rule_test:
       - {eval_time: 19m, alertname: RaytxParked}
+      - {eval_time: 19m, alertname: RaytxSalesHeld}
       - {eval_time: 19m, alertname: RaytxAbortedWithoutCaller}
       - {eval_time: 19m, alertname: RaytxTicksSkipped}
       - {eval_time: 19m, alertname: RaytxScheduleStuck}
@@ -55,6 +57,7 @@ tests:
       - {series: 'ray_raytx_aborted_without_caller{actor="log"}', values: '1x80'}
       - {series: 'ray_raytx_skipped_ticks{actor="log"}', values: '1x80'}
       - {series: 'ray_raytx_stuck_schedules{actor="shard-0"}', values: '1x80'}
+      - {series: 'ray_raytx_sales_held{actor="shard-0"}', values: '1x80'}
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="b"}', values: '0x20'}
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="c"}', values: '_x20 4x60'}
       - {series: 'ray_raytx_in_doubt{actor="service-payment",service="payment"}', values: '7x80'}
@@ -81,6 +84,7 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="RaytxParked"}', value: 1}
+          - {labels: '{alertname="RaytxSalesHeld"}', value: 1}
           - {labels: '{alertname="RaytxAbortedWithoutCaller"}', value: 1}
           - {labels: '{alertname="RaytxTicksSkipped"}', value: 1}
           - {labels: '{alertname="RaytxScheduleStuck"}', value: 1}

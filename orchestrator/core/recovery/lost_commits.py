@@ -17,11 +17,13 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.locks.locking_steps import Executions
 from raytx.orchestrator.core.policy import loss_rules
 from raytx.orchestrator.core.policy.loss_rules import Permission, permits
+from raytx.orchestrator.core.policy.lost_requests import awaits_close
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.step_progress import AnyStep, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _ABORT = Decision.ABORT
@@ -50,8 +52,17 @@ class LostCommits:
         parking = loss_rules.on_commit(lost_run.served, decided) if lost_run.served else None
         if parking:
             self._call.enforce(txn, parking)
+        elif txn.begun.due_ms and self._starts_work_too_early(txn, decided):
+            txn.forbid_abort()
+            self._call.enforce(txn, loss_rules.on_later_run())
         else:
             self._question_commit(txn, decided, self._receipts.undo_steps(txn, decided))
+
+    def _starts_work_too_early(self, txn: Transaction, decided: Decided) -> bool:
+        """Whether a scheduled run would pass on what it has read before the data was repaired."""
+        if txn.lost_run.may_call_again or not awaits_close(txn.begun, self._receipts.loss_ms):
+            return False
+        return any(step.service == OWN_SERVICE for step in (decided.flow or FlowEnd()).performs)
 
     def _question_abort(self, txn: Transaction, abort: Decided) -> None:
         """Keep an abort from the log, because the order may have committed in a lost run."""

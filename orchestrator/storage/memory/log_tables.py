@@ -50,6 +50,7 @@ class LogContents(Contents):
         self.keys: dict[bytes, str] = {}
         # The rows of `raytx_spent_keys`, by digest.
         self.spent_keys: dict[bytes, Columns] = {}
+        self.lost_marks: set[str] = set()
         self.sleepers: dict[str, Columns] = {}
         self.acts: dict[int, StoredAct] = {}
         self.paused: dict[Columns, Pause] = {}
@@ -170,6 +171,7 @@ class LogContents(Contents):
             self.shards[row[0]] = row
         for row in changes.stores:
             self.stores[row[0]] = row
+        self.lost_marks.update(mark for (mark,) in changes.lost_orders)
         self.votes.update((txn, (txn, bytes(data))) for txn, data in changes.voted)
         for (txn,) in changes.acknowledged:
             self.votes.pop(txn, None)
@@ -311,6 +313,9 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         rows = self.contents.sleepers.values()
         return dict(Counter((flow, version) for _, _, flow, version, *_ in rows))
+
+    def lost_marks(self) -> set[str]:
+        return set(self.contents.lost_marks)
 
     def vote_rows(self) -> list[Columns]:
         return list(self.contents.votes.values())

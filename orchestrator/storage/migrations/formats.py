@@ -23,7 +23,7 @@ class StoreSchemas(NamedTuple):
 
 
 # A start converts older data to these formats.
-NEWEST_SCHEMAS: Final = StoreSchemas(28, log=16, service=12, postgres=14)
+NEWEST_SCHEMAS: Final = StoreSchemas(30, log=17, service=12, postgres=15)
 _SCHEMAS: Final = (
     StoreSchemas(2, log=3, service=2, postgres=1),
     StoreSchemas(4, log=4, service=3, postgres=2),
@@ -38,6 +38,7 @@ _SCHEMAS: Final = (
     StoreSchemas(22, log=13, service=11, postgres=11),
     StoreSchemas(24, log=14, service=11, postgres=12),
     StoreSchemas(26, log=15, service=11, postgres=13),
+    StoreSchemas(28, log=16, service=12, postgres=14),
     NEWEST_SCHEMAS,
 )
 # The formats, by the schema of the log.

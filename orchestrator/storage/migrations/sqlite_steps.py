@@ -90,6 +90,11 @@ _SPENT_KEYS = statements(
     code TEXT NOT NULL     -- of its abort; '' if it committed
 ) WITHOUT ROWID"""
 )
+_LOST_ORDERS = statements(
+    """CREATE TABLE raytx_lost_orders (  -- the orders that losses have taken; never purged
+    mark TEXT PRIMARY KEY
+) WITHOUT ROWID"""
+)
 LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _OPERATOR_TABLES,
     TIME_INDEX,
@@ -108,6 +113,7 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     no_table_changes,
     no_table_changes,
     _SPENT_KEYS,
+    _LOST_ORDERS,
 )
 # The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3

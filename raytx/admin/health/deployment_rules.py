@@ -33,8 +33,7 @@ def describe_loss(loss: Loss) -> Advice:
         Severity.BAD if loss.turns else Severity.WARN,
         f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
         f"outcomes reported to callers between {iso(loss.kept_ms)} and the failover or restore "
-        "may no longer be valid: look up their keys and compare with external systems first, "
-        "because a lost key runs again if it is submitted; `raytx reconcile` lists what to compare",
+        "may no longer be valid: run `raytx reconcile`, which prints the next step",
     )
 
 
@@ -69,6 +68,16 @@ def database_away(observed: Observed) -> Iterator[Advice]:
             f"the database is unavailable: {observed.unreadable}",
             "run `raytx doctor` to check the connection",
             disrupts=[STORAGE],
+        )
+
+
+def held_sales(observed: Observed) -> Iterator[Advice]:
+    if any(actor.holds_sales for actor in observed.actors):
+        yield problem(
+            "sales are held: after a failover or restore, new orders that would call a provider "
+            "are refused with E_SALES_HELD, because they may repeat lost ones",
+            "run `raytx reconcile`, which prints the next step",
+            disrupts=[LOSS],
         )
 
 

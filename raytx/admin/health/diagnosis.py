@@ -11,6 +11,7 @@ from raytx.admin.health.observation import Observed
 
 RULES = (
     deployment_rules.database_away,
+    deployment_rules.held_sales,
     deployment_rules.lost_commits,
     deployment_rules.unreachable,
     deployment_rules.refused,

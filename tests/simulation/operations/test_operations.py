@@ -13,9 +13,9 @@ from raytx.deploy.check import release_check
 from raytx.deploy.check.migration_check import MigrationTrials
 from raytx.deploy.check.replay_check import FlowReplay
 from raytx.deploy.reloads.handover import Handover
-from raytx.orchestrator.core.policy import lost_requests
 from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.shard import relay
+from raytx.orchestrator.transaction_log.lost_orders import LostOrders
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.testing import Options, Simulator, Workload
 from simulation.engine.processes.log import CheckedLog
@@ -145,7 +145,7 @@ def test_a_bug_after_a_restore_is_found(owner, name, wrong, sign) -> None:
 
 @pytest.mark.parametrize(("flow", "shards"), [("renew", 1), ("delegate", 2)])
 def test_a_second_charge_for_a_key_that_its_client_repeats_is_found(flow, shards) -> None:
-    bug = patch.object(lost_requests, "lost_run_ms", lambda _: 0)
+    bug = patch.object(LostOrders, "identity_of_lost_run", lambda *_: "")
     options = {"restore_after_ms": 1_000, "shards": shards, "transactions": 3, "spread_ms": 3_000}
     assert_found(bug, flow, RESTORE | options, "is charged twice")
 

@@ -5,26 +5,23 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.admin.data import lost_payments
 from raytx.orchestrator.core.policy import loss_rules, lost_requests
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.core.recovery.lost_commits import LostCommits
-from raytx.orchestrator.core.recovery.recovery import Repeats
+from raytx.orchestrator.core.recovery.repeats import Repeats
 from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.transaction_log import store
+from raytx.orchestrator.transaction_log.lost_orders import LostOrders
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options
 from simulation import repeats
 from simulation.engine.observers.situations import Situation
-from simulation.engine.operations import immediate_charges, restore
+from simulation.engine.operations import restore
 from simulation.engine.operations.payments import Payments
-from simulation.engine.place import SimulatedPlace
-from simulation.hunt import run_case
 from simulation.planted import BEGUN_WRITES
 from simulation.purchases import simulator
 
 SEEDS_MAX = 1_000
-PAYS_WITH_A_REPLACEMENT = 393
 _CANCELS = {Evidence.UNCHECKED: PERMITTED[Evidence.NOT_DUE]}
 _UNPAID = "ends without its captured payment"
 BUGS = {
@@ -125,47 +122,29 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
 
 
 @pytest.mark.parametrize(
-    ("bug", "sign"),
+    "bug",
     [
-        (patch.object(Repeats, "identity_of", lambda *_: ""), "pays for"),
-        (patch.object(immediate_charges, "orders_of_payments", lambda *_: []), "commits unpaid"),
+        patch.object(store, "holds_sales", lambda *_: False),
+        patch.object(LostOrders, "identity_of_lost_run", lambda *_: ""),
     ],
-    ids=["a repeat gets new keys", "reconcile misses a refund"],
+    ids=["sales are not held", "the list is ignored"],
 )
-def test_a_bug_in_the_repeats_from_other_processes_is_found(bug, sign) -> None:
+def test_a_repeat_that_reaches_its_provider_unchecked_is_found(bug) -> None:
     with bug:
         runs = (repeats.simulator().vary(seed, "") for seed in range(SEEDS_MAX))
-        run = next(run for run in runs if run.violation and sign in run.violation.text)
+        run = next(run for run in runs if run.violation and "unchecked" in run.violation.text)
     assert repeats.simulator().vary(run.seed, "").violation is None
 
 
-def test_the_payment_of_a_lost_replacement_is_found() -> None:
-    """The lost run's `charge` never arrives, so its key does not protect the repeat."""
-    run = run_case(PAYS_WITH_A_REPLACEMENT)
-    assert run.violation is None
-    assert run.reached.situations[Situation.SECOND_PAYMENT_FOUND]
-    with patch.object(lost_payments, "_may_commit", lambda *_: True):
-        assert "pays for" in run_case(PAYS_WITH_A_REPLACEMENT).violation.text
-
-
-def test_an_order_relies_on_the_replacement_that_it_has_committed() -> None:
-    """The cluster that is about to be lost still has its whole log."""
-    found = []
-
-    def look_up(disaster, _run):
-        calls = [one.call for one in disaster._requests if one.kind is Kind.COMMIT]
-        paid = [call.reference for call in calls if ".r" in call.step]
-        found.extend(lost_payments.orders_of_payments(SimulatedPlace(disaster._lost.stores), paid))
-
-    with patch.object(restore.BackupAndRestore, "restore", look_up):
-        run_case(PAYS_WITH_A_REPLACEMENT)
-    assert found
-    assert all(one.is_relied_on for one in found)
-
-
-def test_advice_to_refund_the_repeats_own_payment_is_found() -> None:
-    with patch.object(lost_payments.PaymentOrder, "is_surplus", True):
-        assert "advises a refund" in run_case(PAYS_WITH_A_REPLACEMENT).violation.text
+def test_a_lost_order_is_parked_before_the_close_and_refused_after_it() -> None:
+    missing = {Situation.REPEAT_PARKED, Situation.REPEAT_REFUSED}
+    for seed in range(SEEDS_MAX):
+        run = repeats.simulator().vary(seed, "")
+        assert run.violation is None, seed
+        missing = {one for one in missing if not run.reached.situations[one]}
+        if not missing:
+            return
+    pytest.fail(f"no schedule has reached {missing}")
 
 
 def test_a_receipt_that_is_named_after_its_input_is_found() -> None:

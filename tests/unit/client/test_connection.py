@@ -274,56 +274,6 @@ def test_a_waiting_submit_waits_for_its_new_shard_after_resharding(before, after
         connection.close()
 
 
-def _abandon(connection: Connection, handle: Handle) -> None:
-    connection.abandon(handle.number)
-    until(lambda: connection.unanswered(handle.number) is None)
-
-
-@pytest.mark.parametrize(
-    "leave",
-    [
-        lambda connection, _: connection.close(),
-        lambda connection, _: connection.fail("the deployment has stopped: connect again"),
-        lambda connection, _: connection.leave_to_parent(),
-        _abandon,
-    ],
-    ids=["closed", "failed", "forked", "abandoned"],
-)
-def test_the_next_client_of_a_process_dates_a_key_that_got_no_answer(talk, tmp_path, leave):
-    old = Shard(lambda one: committed(one) if one.key == "answered" else None)
-    first = talk(old, location=str(tmp_path))
-    submit(first, "answered").outcome(WAIT_S)
-    handle = submit(first, "open")
-    until(lambda: len(old.submits) == 2)
-    leave(first, handle)
-    for location, dated in ((str(tmp_path), ["open"]), ("elsewhere", [])):
-        new = Shard(committed)
-        second = talk(new, location=location)
-        for key in ("answered", "open", "new"):
-            submit(second, key).outcome(WAIT_S)
-        assert [one.key for one in new.submits if one.age_ms] == dated
-
-
-def test_a_submit_that_has_waited_for_a_new_run_is_a_first_submit() -> None:
-    shards = [Shard(silent)]
-    connection = Connection(1, lambda number: shards[number])
-    connection.set_connected(is_connected=False)
-
-    async def connect_to_new_run() -> None:
-        await async_until(lambda: shards[0].submits)
-        shards[0] = Shard(committed)
-        connection.move(1, 10)
-        connection.set_connected(is_connected=True)
-
-    try:
-        handle = submit(connection, "k")
-        connection.run(connect_to_new_run())
-        assert handle.outcome(WAIT_S).committed
-        assert [one.age_ms for one in shards[0].submits] == [0]
-    finally:
-        connection.close()
-
-
 def test_a_refusal_for_another_reason_is_reported_at_once(talk) -> None:
     connection = talk(
         Shard(

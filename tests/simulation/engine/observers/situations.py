@@ -127,9 +127,8 @@ class Situation(StrEnum):
     REQUEST_CONFIRMED = "a served step whose request an operator has had to compare"
     REDRIVEN_IN_DOUBT = "a redrive that a restore may have lost"
     KEY_RECOGNIZED = "a call that repeats its key from before a restore"
-    REPEAT_RECOGNIZED = "a lost order that another process repeats under the same keys"
-    UNPAID_FOUND = "such an order that commits unpaid, and that `raytx reconcile` finds"
-    SECOND_PAYMENT_FOUND = "such an order whose lost run paid with a replacement, found likewise"
+    REPEAT_PARKED = "a lost order that is submitted again, and parked because it is listed"
+    REPEAT_REFUSED = "a lost order that is submitted again after the close, and refused"
 
 
 def described(reached: Reached) -> str:

@@ -22,8 +22,10 @@ from raytx.admin.deployed import open_log
 from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
+from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
+from raytx.orchestrator.wire.identities import order_mark
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, LostOrdersRequest
 from raytx.orchestrator.wire.messages import ActKind, Kind
 from raytx.orchestrator.wire.records import (
     Act,
@@ -44,7 +46,6 @@ from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Signal, Workload
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations import lost_orders
-from simulation.engine.operations.immediate_charges import ImmediateCharges
 from simulation.engine.operations.orders import first_ancestor, key_of, lineage_of, order_of
 from simulation.engine.operations.payments import Payments, ProviderRequest, request_of
 from simulation.engine.operations.redrives import RedrivingOperator
@@ -106,12 +107,12 @@ class BackupAndRestore:
                 "restore", f"of a backup that is {cluster.wall_ms - backup.wall_ms} ms old"
             )
             moment.hand_to(cluster)
-            charges = ImmediateCharges(cluster, requests)
-            _Reconciler(cluster, Payments(requests), charges)
+            _Reconciler(cluster, requests)
             _HeldWaitsCheck(cluster)
             _resend_events(lost, cluster)
-            charges.orders = _repeat_lost_keys(lost, cluster, requests, backup.wall_ms)
-            cluster.outside.replayed = self._answers_for(charges.orders, count)
+            repeated = _repeat_lost_keys(lost, cluster, backup.wall_ms)
+            known = lost_orders.known_to_providers(lost, cluster, requests)
+            cluster.outside.replayed = self._answers_for(repeated & known, count)
             _cancel_some(cluster)
             _redrive_some(cluster)
             run(cluster)
@@ -245,12 +246,11 @@ class _HeldWaitsCheck:
 class _Reconciler:
     """An operator who looks parked work up at the provider, and runs the advised command."""
 
-    def __init__(
-        self, cluster: _RestoredCluster, payments: Payments, charges: ImmediateCharges
-    ) -> None:
+    def __init__(self, cluster: _RestoredCluster, requests: list[ProviderRequest]) -> None:
         self._cluster = cluster
-        self._payments = payments
-        self._charges = charges
+        self._payments = Payments(requests)
+        self._references = [request.call.reference for request in requests]
+        self._lost_work = {request.order for request in requests}
         self._retries = Counter[str]()
         self._decided_before = set(cluster.decisions)
         cluster.final_checks.append(self._check_paid_orders)
@@ -258,8 +258,33 @@ class _Reconciler:
         cluster.outside.on_request = self._check_request
         cluster.after(BOOT_MS, None, self._look)
         cluster.after(BOOT_MS, None, self._end_pauses)
+        cluster.plan(cluster.rng.pick("lists after", (0, 0, 2_000)), self._list_lost_orders)
+        cluster.on_stored.append(self._note_repeats)
         if cluster.rng.between("closes the loss", 0, 1) == 0:
             cluster.after(CLOSE_EVERY_MS, None, self._close_loss)
+
+    def _list_lost_orders(self) -> None:
+        """Give raytx the references that the providers' records have, and so resume sales."""
+        cluster = self._cluster
+        place = SimulatedPlace(cluster.stores)
+        if not place.losses():
+            cluster.plan(LOOK_EVERY_MS, self._list_lost_orders)
+            return
+        marks = sorted({order_mark(reference) for reference in self._references} - {""})
+        cluster.note("operator", "raytx reconcile --payments")
+        statement = self._act_on_loss(ActKind.LIST_LOST_ORDERS)
+        cluster.client.list_lost_orders(LostOrdersRequest(marks, keys=[]), statement)
+
+    def _act_on_loss(self, kind: ActKind) -> Act:
+        loss_ms = SimulatedPlace(self._cluster.stores).losses()[-1].at_ms
+        return Act("", kind, WHO, WHY, self._cluster.wall_ms, loss_ms=loss_ms)
+
+    def _note_repeats(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for _, result in records:
+            if result.status is AppendStatus.LOST:
+                self._cluster.reach(Situation.REPEAT_REFUSED)
+            elif result.stored and result.stored.begun.is_resubmitted:
+                self._cluster.reach(Situation.REPEAT_PARKED)
 
     def _close_loss(self) -> None:
         """Close the loss once nothing is listed, and no served work can begin again."""
@@ -271,19 +296,11 @@ class _Reconciler:
         if not (cluster.client and place.losses()) or unfinished_work(place, cluster.wall_ms):
             return
         decided = {lineage_of(cluster, txn) for txn in cluster.decisions}
-        if all(request.order in decided for request in self._payments.served_before) and not any(
-            server.contents.unlogged for server in cluster.databases.values()
-        ):
-            loss_ms = place.losses()[-1].at_ms
-            act = Act(
-                transaction="",
-                kind=ActKind.CLOSE_LOSS,
-                who=WHO,
-                reason=WHY,
-                at_ms=cluster.wall_ms,
-                loss_ms=loss_ms,
-            )
+        is_served = any(one.order not in decided for one in self._payments.served_before)
+        has_receipts = any(server.contents.unlogged for server in cluster.databases.values())
+        if not (is_served or has_receipts or are_sales_held(place)):
             cluster.note("operator", "raytx reconcile --close")
+            act = self._act_on_loss(ActKind.CLOSE_LOSS)
             cluster.run_as(cluster.client, cluster.client.pause, act)
 
     def _end_pauses(self) -> None:
@@ -309,12 +326,19 @@ class _Reconciler:
         request = request_of(self._cluster, kind, call)
         if self._payments.recognizes(request):
             self._cluster.reach(Situation.KEY_RECOGNIZED)
-        harm = self._payments.apply(request)
-        if self._charges.covers(order_of(request.order)):
-            self._charges.on_request(request)
-        elif harm:
+        if harm := self._payments.apply(request) or self._blind_repeat(request):
             text = f"after a restore, {harm}, although the operator has followed the advice"
             self._cluster.violation(Guarantee.EXACTLY_ONCE, f"{text} for {call.transaction}")
+
+    def _blind_repeat(self, request: ProviderRequest) -> str:
+        """Many providers charge in the prepare, so a repeat must send nothing unchecked."""
+        cluster = self._cluster
+        txn = request.call.transaction
+        is_repeat = order_of(request.order).partition("/")[0] in cluster.repeated.values()
+        is_answered = not cluster.answered.isdisjoint({txn, first_ancestor(cluster, txn)})
+        if is_repeat and request.order in self._lost_work and not is_answered:
+            return f"{request.work} is sent again unchecked"
+        return ""
 
     def _check_paid_orders(self) -> None:
         """Check that each order keeps the payments of its lost run, unless it was resolved."""
@@ -325,9 +349,6 @@ class _Reconciler:
         for txn in sorted(cluster.decisions.keys() - self._decided_before):
             decided = cluster.decisions[txn]
             order = lineage_of(cluster, txn)
-            # Such a repeat may abort, and its rollback then refunds the lost run's payment.
-            if self._charges.covers(order_of(order)):
-                continue
             for step in (request.call.step for request in paid if request.order == order):
                 is_kept = decided.commits is None or step in decided.commits
                 if not (decided.is_resolved or (decided.decision is Decision.COMMIT and is_kept)):
@@ -460,38 +481,22 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
 
 
 def _repeat_lost_keys(
-    lost: SimulatedCluster,
-    cluster: _RestoredCluster,
-    requests: list[ProviderRequest],
-    backup_ms: int,
+    lost: SimulatedCluster, cluster: _RestoredCluster, backup_ms: int
 ) -> set[str]:
-    """Let callers submit lost orders again: any that they remember, and others that are safe.
-
-    Returns the orders that another process repeats under the same idempotency keys.
-    """
-    first_sends_ms = lost_orders.remembered(lost, cluster, backup_ms)
-    safe = lost_orders.with_all_receipts(lost, cluster, requests)
-    known = lost_orders.known_to_providers(lost, cluster, requests)
-    unrevealed = set()
-    for txn in sorted({*first_sends_ms, *safe}):
+    """Let callers submit the lost orders again, and return those that keep their input."""
+    unchanged = set()
+    for txn in lost_orders.repeatable(lost, cluster, backup_ms):
         begun = lost.ended[txn].begun
         if cluster.stores.read_log().by_key(begun.key):
             continue
-        may_be_other = txn in safe or txn in known
-        is_from_other_process = may_be_other and cluster.rng.between("other process", 0, 1) == 0
         has_new_field = cluster.rng.between("new field", 0, 2) == 0
-        if txn in first_sends_ms and not is_from_other_process:
-            cluster.first_sends_ms[begun.key] = first_sends_ms[txn]
-        elif txn in known and not (has_new_field and txn in safe):
-            has_new_field = False
-            unrevealed.add(txn)
-        elif any(first_ancestor(lost, one.call.transaction) == txn for one in requests):
-            # Its receipt must protect it, although it has other keys.
-            has_new_field = True
-        cluster.plan(0, partial(cluster.resubmit, begun, has_new_field=has_new_field))
+        if not has_new_field:
+            unchanged.add(txn)
+        delay_ms = cluster.rng.pick("repeated after", (0, 0, 3 * CLOSE_EVERY_MS))
+        cluster.plan(delay_ms, partial(cluster.resubmit, begun, has_new_field=has_new_field))
         if lost_orders.has_committed_subflow(lost, cluster, txn):
             cluster.reach(Situation.SUBFLOW_RESUBMITTED)
-    return unrevealed
+    return unchanged
 
 
 def _cancel_some(cluster: _RestoredCluster) -> None:

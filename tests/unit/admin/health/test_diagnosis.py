@@ -314,7 +314,13 @@ def test_without_problems_there_is_no_advice() -> None:
             {"losses": [Loss(at_ms=9, kept_ms=1, turns=5, decisions=3, is_counted=True)]},
             "bad",
             "lost 3 decisions",
-            "look up their keys",
+            "raytx reconcile",
+        ),
+        (
+            {"actors": [actor("shard-0", role="orchestrator", holds_sales=True)]},
+            "bad",
+            "sales are held",
+            "raytx reconcile",
         ),
         (
             {"actors": [actor("service-payment", role="payment", faults={"decline": 0.5})]},

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 # Tables with one row per partition, shard, service, pause, or step that waits for an operator.
 SMALL = {"meta", "partitions", "shards", "stores", "pauses", "resolutions", "epochs", "json_each"}
 SMALL |= {"locks", "sqlite_master"}
+# This one grows only with losses, and is read once per start.
+SMALL |= {"raytx_lost_orders"}
 OF_WHAT_IS_OPEN = {"transactions_open", "transactions_parked", "ledger_prepared", "ledger_asked"}
 OF_WHAT_IS_OPEN |= {"sleepers_version"}
 # Statements without a query plan.

@@ -155,6 +155,8 @@ class FlowBench:
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self.core.receipts.loss_ms = taken.loss_ms
         self.core.repeats.loss_epoch = taken.loss_epoch
+        self.core.repeats.deployment = taken.deployment
+        self.core.repeats.is_hold_in_force = taken.holds_sales
         self.run(self.core.take_partitions(epochs, taken.open, self.now_ms))
 
     def submit(self, key: str = "k", n: int = 1, saga: str = "order", **fields: Any) -> int:

@@ -1,31 +1,28 @@
-"""A repeated submit that a loss may have taken is parked, and a wait for a lost event is held."""
+"""No submit that may repeat a lost one runs blindly, and a wait for a lost event is held."""
 
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from raytx import Event, Service, State
-from raytx.orchestrator.core.policy.lost_requests import HOLDS_WAITS_MS, RepeatFacts, lost_run_ms
+from raytx.orchestrator.core.policy.lost_requests import HOLDS_WAITS_MS, has_other_keys
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.restores import MARKS_SINCE_MS
 from raytx.orchestrator.transaction_log import wake_queues
+from raytx.orchestrator.transaction_log.lost_orders import LostOrders
+from raytx.orchestrator.wire.identities import former_identity, order_mark
+from raytx.orchestrator.wire.log_messages import LostOrdersRequest
 from raytx.orchestrator.wire.messages import ActKind, Kind
 from raytx.orchestrator.wire.records import Act
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, approval, flow_of
 from unit.orchestrator.core.lost_commits import lose_commits
 
+KEY = "k"
 PARKED = [("", "E_FAILOVER")]
 HELD = [["E_FAILOVER"]]
 PROVIDER = {("stock", "take")}
 HOUR = timedelta(hours=1)
-LOSS_MS = 100 * DAY_MS
-FACTS = RepeatFacts(
-    aged_ms=LOSS_MS - 5_000,
-    dated_ms=LOSS_MS - 5_000,
-    serving_since_ms=LOSS_MS + 2_000,
-    lost_since_ms=LOSS_MS - 9_000,
-    loss_ms=LOSS_MS,
-    last_commit_ms=0,
-    watermark_ms=LOSS_MS - 7 * DAY_MS,
-)
 reminder = Event("reminder", Number)
 
 
@@ -44,33 +41,6 @@ def bench_of(function, external=()) -> FlowBench:
     return FlowBench(flow, external=external)
 
 
-def sent(after_loss_ms):
-    return {"aged_ms": LOSS_MS + after_loss_ms, "dated_ms": LOSS_MS + after_loss_ms}
-
-
-@pytest.mark.parametrize(
-    ("changes", "is_in_doubt"),
-    [
-        pytest.param({}, True, id="sent before the loss"),
-        pytest.param({"loss_ms": 0}, False, id="no open loss"),
-        pytest.param(sent(1_999), True, id="the database's clock may be behind"),
-        pytest.param(sent(2_000), False, id="first sent to this shard"),
-        pytest.param({"aged_ms": LOSS_MS + 3_000}, True, id="delayed on its way"),
-        pytest.param({"dated_ms": LOSS_MS + DAY_MS}, True, id="the client's clock is ahead"),
-        pytest.param({"dated_ms": 1}, True, id="the client's clock is behind"),
-        pytest.param({"last_commit_ms": LOSS_MS - 5_999}, True, id="before the last commit"),
-        pytest.param({"last_commit_ms": LOSS_MS - 6_000}, False, id="during the outage"),
-        pytest.param(
-            sent(60_000) | {"serving_since_ms": LOSS_MS + DAY_MS}, False, id="a later restart"
-        ),
-        pytest.param(sent(-7 * DAY_MS), False, id="expired before the loss"),
-        pytest.param({"watermark_ms": LOSS_MS}, True, id="lost keys do not expire"),
-    ],
-)
-def test_a_repeat_is_in_doubt_only_if_a_lost_run_may_have_begun(changes, is_in_doubt) -> None:
-    assert (0 < lost_run_ms(FACTS._replace(**changes)) < LOSS_MS) is is_in_doubt
-
-
 async def pay(tx, _) -> None:
     await tx.step("stock.take", Number(), name="pay")
 
@@ -80,18 +50,69 @@ async def paid_in_time(tx, _) -> None:
     await tx.wait(approval, timeout=HOUR)
 
 
+def held(flow=pay, external=PROVIDER, bench=None) -> FlowBench:
+    """Lose commits, without a process that could list the lost orders."""
+    bench = lose_commits(bench or bench_of(flow, external=external))
+    loss_ms = bench.log.tables.loss_ms
+    bench.log.losses += (Loss(loss_ms, loss_ms - 1_000, 0, 0, is_counted=False),)
+    bench.restart()
+    return bench
+
+
+def act_on_loss(bench, kind, loss_ms=0) -> bool:
+    act = Act("", kind, who="ann", reason="", at_ms=1, loss_ms=loss_ms or bench.now_ms)
+    has_changed = bench.log.pause(act, bench.now_ms)
+    bench.run(bench.core.pause(bench.log.pauses, bench.now_ms))
+    return has_changed
+
+
 def after_loss(flow=pay, external=PROVIDER) -> FlowBench:
-    return lose_commits(bench_of(flow, external=external))
+    """Lose the order with the bench's usual key, and list it."""
+    bench = held(flow, external)
+    assert bench.log.list_lost_orders(LostOrdersRequest(marks=[], keys=[KEY])) == 1
+    assert act_on_loss(bench, ActKind.LIST_LOST_ORDERS)
+    return bench
 
 
 def repeat(bench, **fields) -> int:
-    return bench.submit(age_ms=500, **fields)
+    return bench.submit(KEY, **fields)
 
 
 def close_loss(bench) -> None:
-    act = Act("", ActKind.CLOSE_LOSS, who="ann", reason="", at_ms=1, loss_ms=bench.now_ms)
-    assert bench.log.pause(act, bench.now_ms)
-    bench.run(bench.core.pause(bench.log.pauses, bench.now_ms))
+    assert act_on_loss(bench, ActKind.CLOSE_LOSS)
+
+
+@pytest.mark.parametrize("delay_ms", [0, 1], ids=["submit", "start"])
+@pytest.mark.parametrize(
+    "kind", [ActKind.LIST_LOST_ORDERS, ActKind.RESUME_SALES, ActKind.CLOSE_LOSS]
+)
+def test_a_held_submit_stores_nothing_and_runs_once_sales_resume(kind, delay_ms) -> None:
+    bench = held()
+    records = bench.log.last_record
+    start_ms = delay_ms and bench.now_ms + delay_ms
+    assert bench.said(repeat(bench, start_ms=start_ms)) == ("REJECTED", "E_SALES_HELD")
+    assert (bench.log.last_record, bench.sent) == (records, [])
+    assert act_on_loss(bench, kind)
+    assert not bench.core.repeats.holds_sales
+    bench.restart()
+    repeat(bench, start_ms=start_ms)
+    bench.wait(1_000)
+    assert bench.steps(Kind.COMMIT) == ["pay"]
+
+
+def test_a_later_loss_holds_sales_again() -> None:
+    bench = after_loss()
+    seen_ms = bench.log.tables.loss_ms
+    held(bench=bench)
+    assert not act_on_loss(bench, ActKind.RESUME_SALES, loss_ms=seen_ms)
+    assert bench.said(bench.submit("new")) == ("REJECTED", "E_SALES_HELD")
+
+
+def test_an_app_without_providers_holds_nothing() -> None:
+    bench = held(external=set())
+    assert not bench.core.repeats.holds_sales
+    assert bench.said(repeat(bench)) == ("COMMITTED", "")
+    assert not bench.stored().begun.due_ms
 
 
 def test_a_repeat_is_parked_before_any_step_but_a_first_submit_runs() -> None:
@@ -105,19 +126,46 @@ def test_a_repeat_is_parked_before_any_step_but_a_first_submit_runs() -> None:
     assert bench.said(bench.submit("new")) == ("COMMITTED", "")
 
 
-def test_a_repeat_runs_after_a_restart_and_after_the_loss_is_closed() -> None:
-    restarted = bench_of(pay, external=PROVIDER)
-    restarted.restart()
-    closed = after_loss()
-    close_loss(closed)
-    for bench in (restarted, closed):
-        assert bench.said(repeat(bench)) == ("COMMITTED", "")
+@pytest.mark.parametrize("n", [1, 2], ids=["same input", "another input"])
+def test_the_reference_of_a_lost_run_parks_its_repeat(n) -> None:
+    bench = held()
+    lost = bench_of(pay, external=PROVIDER)
+    lost.core.repeats.deployment = bench.core.repeats.deployment
+    repeat(lost, n=1)
+    identity = lost.stored().begun.identity
+    bench.log.list_lost_orders(LostOrdersRequest([order_mark(f"{identity}-pay.r1")], keys=[]))
+    act_on_loss(bench, ActKind.LIST_LOST_ORDERS)
+    repeat(bench, n=n)
+    assert (bench.sent, bench.marks()) == ([], PARKED)
+    assert (bench.stored().begun.identity == identity) is (n == 1)
+
+
+def test_a_lost_order_of_the_former_release_keeps_its_references() -> None:
+    bench = held()
+    bench.log._upgrade_times[MARKS_SINCE_MS] = bench.now_ms
+    lost = bench_of(pay, external=PROVIDER)
+    repeat(lost)
+    former = former_identity(bench.log.tables.uuid, KEY, lost.stored().begun.fingerprint)
+    bench.log.list_lost_orders(LostOrdersRequest([order_mark(f"{former}-pay")], keys=[]))
+    act_on_loss(bench, ActKind.LIST_LOST_ORDERS)
+    repeat(bench)
+    assert (bench.marks(), bench.stored().begun.identity) == (PARKED, former)
+
+
+def test_a_listed_order_is_refused_after_the_close() -> None:
+    bench = after_loss()
+    close_loss(bench)
+    lose_commits(bench)
+    close_loss(bench)
+    assert bench.said(repeat(bench, n=2)) == ("REJECTED", "E_KEY_LOST")
+    assert bench.sent == []
+    assert bench.said(bench.submit("new")) == ("COMMITTED", "")
 
 
 def test_a_repeat_of_a_surviving_key_gets_its_outcome() -> None:
     bench = bench_of(pay, external=PROVIDER)
     bench.submit()
-    assert bench.said(repeat(lose_commits(bench))) == ("COMMITTED", "")
+    assert bench.said(repeat(held(bench=bench))) == ("COMMITTED", "")
     assert bench.steps(Kind.PREPARE) == []
 
 
@@ -133,19 +181,13 @@ def test_the_retry_of_a_repeat_must_say_what_was_served(served, delay_ms) -> Non
     assert bench.steps(Kind.COMMIT) == ["pay"]
 
 
-@pytest.mark.parametrize("delay_ms", [0, 1], ids=["parked", "asleep"])
-@pytest.mark.parametrize("served", [None, ("pay",)])
-def test_a_repeat_of_an_earlier_releases_run_is_retried_only_if_nothing_was_served(
-    served, delay_ms
-):
-    bench = after_loss()
-    bench.core.repeats.upgraded_ms = bench.now_ms
-    repeat(bench, start_ms=bench.now_ms + DAY_MS if delay_ms else 0)
-    assert bench.said(bench.act(ActKind.RETRY, served=served)) == ("REJECTED", "E_INVALID_INPUT")
-    assert bench.sent == []
-    bench.act(ActKind.RETRY, served=())
-    bench.wait(DAY_MS)
-    assert bench.steps(Kind.COMMIT) == ["pay"]
+def test_nobody_knows_the_references_of_an_unlisted_order_from_before_the_upgrade() -> None:
+    bench = bench_of(pay, external=PROVIDER)
+    repeat(bench)
+    begun = bench.stored().begun
+    lost_orders = LostOrders(marks=set(), deployment="", marks_since_ms=10)
+    doubted = [lost_orders.in_doubt(begun, due_ms) for due_ms in (9, 10)]
+    assert [has_other_keys(replace(bench.stored(), begun=one)) for one in doubted] == [True, False]
 
 
 def test_a_resolved_repeat_sends_nothing() -> None:
