@@ -32,8 +32,8 @@ class Turns(Service):
     async def take(self, tx: Tx, key: str, /, *more: str) -> None:
         """Wait until all transactions that have asked for one of these keys earlier have ended.
 
-        The transaction keeps its turn until its later steps have been committed or rolled back,
-        even while it sleeps or is parked.
+        The transaction keeps its turn until all of its steps have been committed or rolled back,
+        including those before this call. It also keeps the turn while it sleeps or is parked.
 
         Args:
             tx: the flow's `Tx`.

@@ -207,6 +207,56 @@ def test_the_holder_gets_the_priority_of_a_caller_that_waits_for_it(name, shards
     assert {ended.outcome(f"caller {key}") for key in ("37", "38", "39")} == {"COMMITTED"}
 
 
+class Sluggish(Cards):
+    name = "sluggish"
+    call_ms_max = 20_000
+
+    async def commit_charge(self, call: Call, name: str, result: None) -> None: ...
+
+
+def booking_first(**options):
+    """A flow that charges before it takes its turn, and whose commit or rollback hangs once."""
+    sluggish = Sluggish()
+
+    @Flow.define(services=[turns, sluggish], **options)
+    async def book(tx: Tx, job: Job) -> None:
+        await tx.step(sluggish.prepare_charge, job.name)
+        if job.sleep_s:
+            await tx.sleep(job.sleep_s * SECOND)
+        await turns.take(tx, *job.keys)
+        if job.aborts:
+            raise Abort("NO")
+
+    return given(App(flows=[book, work])).provider("sluggish", "never", nth=2), book
+
+
+@pytest.mark.parametrize("order", list(RollbackOrder))
+@pytest.mark.parametrize("sleep_s", [0, 2])
+@pytest.mark.parametrize("aborts", [False, True])
+def test_a_turn_lasts_until_the_steps_before_it_are_finished(aborts, sleep_s, order) -> None:
+    scenario, book = booking_first(rollback_order=order)
+    ended = (
+        scenario.submitted(book, Job(sleep_s=sleep_s, aborts=aborts))
+        .submitted(work, Job(name="early"), key="early", after=5 * SECOND, deadline_ms=5_000)
+        .submitted(work, Job(name="late"), key="late", after=90 * SECOND)
+        .run()
+    )
+    ended.expect("early", "ABORTED", "E_TIMEOUT")
+    ended.expect("late", "COMMITTED")
+
+
+def test_a_flow_that_aborts_in_the_queue_leaves_it_before_its_rollbacks_end() -> None:
+    scenario, book = booking_first()
+    ended = (
+        scenario.submitted(work, Job(name="holder", sleep_s=5))
+        .submitted(book, Job(), key="gone", after=SECOND, cancelled_ms=1_000)
+        .submitted(work, Job(name="next"), key="next", after=3 * SECOND, deadline_ms=9_000)
+        .run()
+    )
+    ended.expect("gone", "ABORTED", "E_CANCELLED")
+    ended.expect("next", "COMMITTED")
+
+
 def test_an_after_commit_step_does_not_keep_the_turn() -> None:
     @Flow.define(services=[turns, slow])
     async def notify(tx: Tx, job: Job) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections import defaultdict
+from collections.abc import Mapping
 
 from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.wire.records import Decided
 from raytx.orchestrator.wire.step_names import TURNS, is_query
 
 _FINISHED = (Status.ACK, Status.APPLIED)
@@ -14,18 +16,20 @@ _Work = tuple[str, str]
 
 
 class TurnHolders:
-    """Follows each turn from its grant until the work that it guards is finished.
+    """Follows each turn from its grant until all work of its holder is finished.
 
     Args:
-        decided: the transactions that have a durable decision.
+        decided: the durable decisions.
     """
 
-    def __init__(self, decided: Container[str]) -> None:
+    def __init__(self, decided: Mapping[str, Decided]) -> None:
         self._decided = decided
         self._keys: dict[str, list[str]] = {}
         self._holders: dict[str, str] = {}
-        # For each transaction that has had its turn, whether each piece of its work is finished.
-        self._work: dict[str, dict[_Work, bool]] = {}
+        # For each transaction, whether each piece of its work is finished.
+        self._work: defaultdict[str, dict[_Work, bool]] = defaultdict(dict)
+        # For each transaction that has had its turn, the work that it had begun before.
+        self._earlier: dict[str, set[_Work]] = {}
         self._queries: set[tuple[str, str]] = set()
         # The key and the next holder, for each transaction whose turn has passed on.
         self._successors: dict[str, tuple[str, str]] = {}
@@ -35,31 +39,38 @@ class TurnHolders:
             return
         if service == TURNS:
             self._keys[command.transaction] = decode_plain(command.request)["keys"]
-        elif command.transaction in self._work and is_query(command.operation):
+        elif is_query(command.operation):
             self._queries.add((command.transaction, command.step))
 
     def note_reply(self, service: str, reply: Reply) -> str:
         """Return a description of the overlap that a reply proves, or ""."""
         if service == TURNS:
             return self._note_grant(reply.transaction) if _is_grant(reply) else ""
-        work = self._work.get(reply.transaction)
-        if work is None or (reply.transaction, reply.step) in self._queries:
+        if (reply.transaction, reply.step) in self._queries:
             return ""
+        work = self._work[reply.transaction]
         piece = service, "" if reply.execution else reply.step
         if reply.kind is Kind.PREPARE and reply.status is Status.YES:
             work.setdefault(piece, False)
         elif reply.status in _FINISHED and work.get(piece) is False:
             work[piece] = True
-            if reply.transaction in self._successors:
+            if reply.transaction in self._successors and self._guards(reply.transaction, piece):
                 key, successor = self._successors[reply.transaction]
                 late = f"the {reply.kind.name} of {reply.transaction} {reply.step}"
                 return f"{successor} got the turn at {key!r} before {late}"
         return ""
 
+    def _guards(self, transaction: str, piece: _Work) -> bool:
+        """A flow that is aborted while its grant is on the way has never had the turn."""
+        is_interrupted = self._decided[transaction].code.startswith("E_")
+        earlier = self._earlier[transaction]
+        calls = (one for one in self._work[transaction] if one[1] and one not in earlier)
+        return piece not in earlier or not is_interrupted or any(calls)
+
     def _note_grant(self, transaction: str) -> str:
-        if transaction in self._work:
+        if transaction in self._earlier:
             return ""
-        self._work[transaction] = {}
+        self._earlier[transaction] = set(self._work[transaction])
         for key in self._keys.get(transaction, ()):
             before = self._holders.get(key)
             self._holders[key] = transaction
