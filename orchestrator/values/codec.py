@@ -344,7 +344,7 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
     layouts = target.layouts
     if ARGUMENTS in layouts and not isinstance(request, tuple):
         # Only a tuple stands for several arguments.
-        layouts = {name: fields for name, fields in layouts.items() if name != ARGUMENTS}
+        layouts = layouts | {ARGUMENTS: layouts[ARGUMENTS][:1]}
     if not target.is_open and (payload := target.shortcut(request)):
         return with_notes(payload, Notes(layouts=layouts)) if layouts else payload
     request = boxed(target.model, request)

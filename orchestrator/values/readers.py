@@ -88,6 +88,12 @@ def describe(error: ValidationError) -> str:
     return "; ".join(parts) + (f"; and {left} more" if left else "")
 
 
+def note_parameters(error: ValidationError, names: Sequence[str]) -> None:
+    """Make `describe` and `misfit` name a handler's parameters instead of their positions."""
+    # A new error with other locations would need a copy of all its items; see `_errors`.
+    vars(error)["parameters"] = names
+
+
 def misfit(what: str, error: ValidationError) -> DefiniteError:
     """Make the E_INVALID_INPUT error for a value that its model rejects, with the first field."""
     return invalid_input(f"{what}: {describe(error)}", field_name(next(_errors(error))["loc"]))
@@ -112,7 +118,13 @@ def _errors(error: ValidationError) -> Iterator[Any]:
     end = 0
     for _ in range(error.error_count()):
         item, end = json.JSONDecoder().raw_decode(text, end + 1)
-        yield item
+        yield item | {"loc": _named(item["loc"], vars(error).get("parameters", ()))}
+
+
+def _named(location: list[Any], parameters: Sequence[str]) -> list[Any]:
+    if len(parameters) == 1:
+        return [*parameters, *location]
+    return [parameters[location[0]], *location[1:]] if parameters and location else location
 
 
 def _validator(schema: Any) -> SchemaValidator:

@@ -2,7 +2,7 @@
 
 import operator
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, timedelta
 from typing import Any, TypeVar, cast
 
@@ -31,7 +31,7 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_q
 from raytx.orchestrator.values.boxes import Box, boxed
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.values.named_tuples import ARGUMENTS, Layouts
-from raytx.orchestrator.values.parameters import Parameters, packed, request_of
+from raytx.orchestrator.values.parameters import Parameters, packed, request_of, why_ambiguous
 from raytx.orchestrator.wire.ids import is_id
 
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
@@ -235,7 +235,11 @@ def checked_snapshot(
 
 
 def checked_query(
-    deployment: Deployment, service: Any, name: Any = ..., *given: Any
+    deployment: Deployment,
+    service: Any,
+    name: Any = ...,
+    *given: Any,
+    options: Collection[str] = (),
 ) -> SnapshotQuery:
     # A lazy client knows only its own app until it has reached the deployment.
     services = deployment.record.services or [*deployment.app.by_service]
@@ -245,24 +249,28 @@ def checked_query(
         service, name, codec, model = query_named_by(service)
         if isinstance(first, str) and not issubclass(codec.model, Box):
             raise _text_for_model(f"{service}.query_{name}", codec.model)
+        if why := why_ambiguous(codec, (first, *given), options):
+            raise invalid_input(f"{service}.query_{name} {why}")
         try:
-            request = packed(codec, first, *given)
+            codec, request = packed(codec, first, *given)
         except ValueError as error:
             raise invalid_input(f"{service}.query_{name} {error}") from None
         request = boxed(codec.model, None) if request is None else request
-        count = len(codec.names) if isinstance(codec, Parameters) else 1
+        count = len(codec.names) if isinstance(codec, Parameters) else None
     else:
         arguments = [argument for argument in given if argument is not ...]
         request = request_of(arguments)
-        count = len(arguments)
+        # An empty dictionary is also the request of a query without arguments.
+        count = None if isinstance(request, dict) and not request else len(arguments)
     if service not in services:
         raise unknown_name("service", str(service), services)
     if not isinstance(name, str) or not is_encodable(name):
         raise invalid_input(
             f"name: {None if name is ... else name!r} is not the name of a query", "name"
         )
-    # This note tells several arguments from one list. A query is not stored, so it needs no names.
-    layouts = {ARGUMENTS: [""] * count} if count > 1 else None
+    # This note tells several arguments from one list, and None from a missing argument. A query is
+    # not stored, so it needs no names.
+    layouts = None if count is None else {ARGUMENTS: [""] * count}
     payload = encoded_data(f"{service}.{name}", request, INPUT_BYTES_MAX, layouts)
     return SnapshotQuery(plain(service), plain(name), payload, model)
 

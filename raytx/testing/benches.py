@@ -401,7 +401,7 @@ class PlainState(OperationState):
 
 def _encoded(name: str, codec: Codec, *arguments: Any) -> bytes:
     try:
-        request = packed(codec, *arguments)
+        codec, request = packed(codec, *arguments)
     except ValueError as error:
         raise invalid_input(f"{name} {error}") from None
     try:

@@ -50,7 +50,7 @@ class Query:
     @property
     def may_be_helper(self) -> bool:
         """Whether the method has several parameters or none, as helpers often do."""
-        return self.request is NoRequest or ARGUMENTS in self.request_codec.layouts
+        return self.request is NoRequest or len(self.request_codec.layouts.get(ARGUMENTS, ())) > 1
 
     def read_request(self, payload: bytes) -> BaseModel:
         """Decode a request; raises E_INVALID_INPUT, naming the field."""

@@ -13,6 +13,8 @@ from raytx.orchestrator.values.boxes import model_for
 from raytx.orchestrator.values.codec import codec_of, encode_request
 from raytx.orchestrator.values.notes import without_notes
 from raytx.orchestrator.values.parameters import Parameters, decode_named, packed
+from raytx.orchestrator.values.plain import encode_plain
+from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
 from raytx.testing import ServiceBench, check_service
 
@@ -27,7 +29,8 @@ class Dog(Cat):
 
 
 def stored(codec, *arguments):
-    return encode_request(packed(codec, *arguments), (codec,))
+    codec, request = packed(codec, *arguments)
+    return encode_request(request, (codec,))
 
 
 def bench_of(base=SerializableService, **handlers):
@@ -105,6 +108,65 @@ def test_defaults_apply_only_to_missing_arguments():
         assert bench.done(f"u{number}", "b", *given) == bench.query("b", *given) == count
 
 
+@pytest.mark.parametrize("names", [["cents"], ["cents", "note"]])
+def test_none_is_an_argument_and_not_a_missing_one(names):
+    codec = Parameters(names, [int, str][: len(names)], [5_000, ""][: len(names)])
+    for payload in stored(codec, None), encode_request(None, (codec,)):
+        with pytest.raises(ValidationError) as caught:
+            codec.decode(payload)
+        assert describe(caught.value) == "cents: Input should be a valid integer"
+
+
+def test_a_handler_may_gain_its_first_optional_parameter():
+    old = stored(Parameters([], [], []))
+    codec = Parameters(["limit"], [int | None], [100])
+    assert codec.decode(old).root == 100
+    assert extends(codec, stored(codec), old)
+    assert without_notes(old) == without_notes(stored(codec, None)) == encode_plain(None)
+
+
+@pytest.mark.parametrize(("kind", "expected"), [(int | None, None), (int, 100)])
+def test_a_none_that_was_stored_without_names_is_read_as_before(kind, expected):
+    assert Parameters(["limit"], [kind], [100]).decode(encode_plain(None)).root == expected
+
+
+def test_a_default_need_not_fit_its_annotation():
+    missing = object()
+
+    def send(self, state, to: str, footnote: str = None, copies: int = 1) -> str:  # noqa: RUF013
+        return f"{to} {footnote} {copies}"
+
+    def count(self, state, limit: Annotated[int, Field(gt=0)] = 0, mark: Any = missing) -> str:
+        return f"{limit} {mark is missing}"
+
+    bench = bench_of(transact_send=send, transact_count=count, query_send=send, query_count=count)
+    for number, (call, expected) in enumerate(
+        [
+            (("send", "ann"), "ann None 1"),
+            (("send", "ann", None, 2), "ann None 2"),
+            (("count",), "0 True"),
+            (("count", 3), "3 True"),
+            (("count", 3, None), "3 False"),
+        ]
+    ):
+        assert bench.done(f"t{number}", *call) == bench.query(*call) == expected
+    with pytest.raises(DefiniteError, match="limit: Input should be greater than 0"):
+        bench.done("t", "count", 0)
+
+
+@pytest.mark.parametrize("defaults", [[], [""]])
+def test_redaction_knows_the_name_of_a_lone_secret(defaults):
+    assert redact(decode_named(stored(Parameters(["cvc"], [str], defaults), "123"))) == {
+        "cvc": "[redacted]"
+    }
+    assert decode_named(stored(Parameters(["sku"], [str], defaults), "tea")) == "tea"
+
+
+def test_redaction_knows_a_secret_that_a_saga_passes_alone():
+    codec = Parameters(["password", "remember"], [str, bool], [False])
+    assert redact(decode_named(encode_request("sesame", (codec,)))) == {"password": "[redacted]"}
+
+
 def test_each_argument_is_validated_and_counted():
     def take(self, state, skus: list[str], count: Annotated[int, Field(gt=0)]) -> int:
         return count
@@ -117,7 +179,8 @@ def test_each_argument_is_validated_and_counted():
     assert bench.done("packed", "take", (["tea"], 2)) == 2
     assert bench.done("none", "close") is bench.done("dummy", "close", None) is None
     for call, problem in [
-        (("take", ["tea"], 0), "greater than 0"),
+        (("take", ["tea"], 0), "count: Input should be greater than 0"),
+        (("take", [1], 1), r"skus\W0\W?: Input should be a valid string"),
         (("take", ["tea", "jam"]), r"take takes the arguments \(skus, count\), but got 1"),
         (("take", ["tea"], 1, 2), "but got 3"),
         (("drop", 1, 2), "drop takes one argument, but got 2"),
