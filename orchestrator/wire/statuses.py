@@ -215,6 +215,8 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     stopped_by: dict[str, str] = {}
     # The flows that wait for each service with `commits_last`.
     awaited_deciders: dict[str, list[str]] = {}
+    # How many transactions are still undecided well after the deadline that the shard has set.
+    overdue: int | None = None
     schedules: list[RunningSchedule] = []
 
     # From the log.

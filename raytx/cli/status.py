@@ -227,7 +227,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
 
 def _without_keys(actor: SentStatus) -> SentStatus:
     """Remove the lock waits, whose keys are not redacted yet, and the data for other reports."""
-    left_out = ("lock_waits", "carried_locks", "recent_decisions", "awaited_deciders")
+    left_out = ("lock_waits", "carried_locks", "recent_decisions", "awaited_deciders", "overdue")
     return {name: value for name, value in actor.items() if name not in left_out}
 
 

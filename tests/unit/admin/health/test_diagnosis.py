@@ -481,6 +481,15 @@ def test_a_new_shard_has_time_to_abort_what_expired_while_it_was_down(serving_ms
     assert is_healthy(observed, [advice]) is expected
 
 
+@pytest.mark.parametrize(
+    ("counts", "expected"), [((0, 0), []), ((0, 2), ["2"]), ((0, None), ["443"])]
+)
+def test_work_whose_deadline_the_shards_have_extended_is_not_overdue(counts, expected):
+    shards = [actor(f"shard-{number}", overdue=count) for number, count in enumerate(counts)]
+    advice = advise(Observed(actors=[actor("log"), *shards], backlog=Backlog(overdue=443)))
+    assert [one.what.split()[0] for one in advice] == expected
+
+
 def test_no_remedy_for_one_process_needs_ray() -> None:
     (cases,) = (one.args[1] for one in test_every_rule_reports_its_problem.pytestmark)
     # One process has no reloads, and no guardian that restarts it.

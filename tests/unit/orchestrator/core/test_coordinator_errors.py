@@ -231,6 +231,7 @@ def test_an_inquiry_is_answered_after_the_decision_and_not_before() -> None:
     strange = Inquiry(make_id(1, 9, 1, 9), "a", 1)
     settled, absent = bench.core.inquire([*asked, strange])
     assert [(c.transaction, c.step, c.kind, c.epoch, c.request, c.attempt) for c in settled] == [
+        (asked[0].transaction, "a", Kind.PREPARE, 2, b"", 0),
         (asked[1].transaction, "a", Kind.COMMIT, 2, b"", 0),
         (asked[2].transaction, "a", Kind.ROLLBACK, 2, b"", 0),
     ]

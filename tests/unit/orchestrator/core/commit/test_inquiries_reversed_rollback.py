@@ -165,7 +165,7 @@ def test_a_commit_waits_for_no_other_step() -> None:
     assert isinstance(decided, Decided)
     assert decided.decision is Decision.COMMIT
     # The decision is not durable yet.
-    assert settled(core, transaction, "a") == []
+    assert settled(core, transaction, "a") == [("a", Kind.PREPARE)]
     appended(core, effects)
     assert settled(core, transaction, "a") == [("a", Kind.COMMIT)]
 

@@ -73,7 +73,7 @@ def test_a_step_is_not_rolled_back_before_its_abandonment_is_durable() -> None:
     bench.is_log_stopped = True
     bench.reply(bench.sent[-1], Status.NO, code="FULL")
     assert bench.steps(ROLLBACK) == []
-    assert bench.inquire("seat") == ""
+    assert bench.inquire("seat") == "PREPARE"
     bench.start_log()
     assert bench.steps(ROLLBACK) == ["room", "seat"]
     assert bench.inquire("seat") == "ROLLBACK"
@@ -229,7 +229,7 @@ def test_reversed_rollbacks_keep_their_order_even_while_the_flow_sleeps() -> Non
 
     bench = with_silent_rollback(two_stages, "room", rollback_order=RollbackOrder.REVERSED)
     assert bench.steps(ROLLBACK) == ["room"]
-    assert bench.inquire("first") == ""
+    assert bench.inquire("first") == "PREPARE"
     bench.tick(1_100)
     assert bench.said(1) == WAITING
     assert bench.inquire("first") == ""

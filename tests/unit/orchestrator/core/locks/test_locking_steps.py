@@ -177,7 +177,8 @@ def test_a_wound_changes_nothing_once_the_decision_is_sent() -> None:
     wait(bench, b)
     bench.reply(a, Status.YES)
     bench.reply(b, Status.YES)
-    assert sent(wound(bench, a)) == sent(wait(bench, b)) == told(bench, a) == []
+    assert sent(wound(bench, a)) == sent(wait(bench, b)) == []
+    assert told(bench, a) == [("PREPARE", 0)]
 
 
 def test_votes_waits_and_wounds_of_an_earlier_execution_are_ignored() -> None:
@@ -243,7 +244,7 @@ def test_locks_from_before_a_crash_stay_unless_their_transaction_waits() -> None
     a, b = commands(bench.adopted)
     assert a.execution == first_execution(2) > FIRST
     old = replace(a, execution=FIRST)
-    assert told(bench, old) == []
+    assert told(bench, old) == [("PREPARE", 0)]
     wait(bench, b)
     assert told(bench, old) == [("ROLLBACK", FIRST)]
     assert told(bench, a) == [("PREPARE", 0)]

@@ -198,6 +198,7 @@ def test_a_hold_of_a_waiting_transaction_is_not_in_doubt():
     hold, review = commands(bench.begun())
     bench.reply(hold, Status.YES)
     inquiries = [Inquiry(hold.transaction, "hold", 1)]
+    bench.reply(review, Status.ERROR, "E_SERVICE_ERROR")
     assert bench.core.inquire(inquiries) == ([], [])
     not_yet(bench, review)
     assert [command.kind for command in bench.core.inquire(inquiries)[0]] == [Kind.PREPARE]
