@@ -182,7 +182,7 @@ def _request_of(step: _Step, position: int) -> SubmitRequest:
     if isinstance(begun.origin, Parent):
         identity = child_identity(begun.origin.transaction, begun.origin.parent_identity, start)
     else:
-        # An operator has redriven the batch.
+        # An earlier release has let an operator redrive the batch.
         identity = child_identity(begun.transaction, begun.identity, start)
     origin = Parent(begun.transaction, BATCH_SERVICE, step.command.traceparent, identity)
     return SubmitRequest(0, start.key, start.saga, start.input, duration_ms=0, origin=origin)

@@ -18,7 +18,7 @@ import msgspec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import MakePort, shard_actor
-from raytx.orchestrator.wire.batches import BATCH_FLOW
+from raytx.orchestrator.wire.batches import BATCH_FLOW, given_key
 from raytx.orchestrator.wire.identities import child_identity
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.orchestrator.wire.messages import (
@@ -216,6 +216,18 @@ def _reply_to(command: Command, outcome: OutcomeMessage) -> Reply:
         command.attempt,
         status,
         outcome.code,
-        outcome.message,
+        _explained(command, outcome),
         retry_after_ms=outcome.retry_after_ms,
+    )
+
+
+def _explained(command: Command, refusal: OutcomeMessage) -> str:
+    """Say which key is meant if a batch cannot start, because the flow has named many."""
+    is_used = refusal.code in (ErrorCode.KEY_CONFLICT, ErrorCode.KEY_SPENT)
+    step = decode_send(command.request) if is_used else None
+    if not (isinstance(step, StartStep) and step.saga == BATCH_FLOW):
+        return refusal.message
+    return (
+        f"tx.start_all has started no child, because its key {given_key(step.key)!r} was used "
+        f"before: give each run's batch a key of its own ({refusal.message})"
     )

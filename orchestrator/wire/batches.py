@@ -27,3 +27,8 @@ LEFT_OUT: Final = "\0"
 def batch_key(key: str) -> str:
     """Return the key of a batch's own transaction, given the key that `Tx.start_all` got."""
     return f"{key}/batch"
+
+
+def given_key(own_key: str) -> str:
+    """The inverse of `batch_key`."""
+    return own_key.removesuffix(batch_key(""))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
+from typing import Final
 
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.effects import (
@@ -25,6 +26,11 @@ from raytx.orchestrator.wire.records import (
     Decision,
     Record,
     StoredTransaction,
+)
+
+_IS_BATCH: Final = (
+    "key: nothing was cancelled, because this is the key of a batch: cancel its children with "
+    "`client.cancel_batch(key)` or `raytx cancel --batch KEY`"
 )
 
 
@@ -62,6 +68,9 @@ class KeyCancels:
             return
         if result.status is AppendStatus.FULL:
             self._call.reject_disk_full(subscriber.caller)
+            return
+        if result.status is AppendStatus.REFUSED:
+            self._call.reject(subscriber.caller, ErrorCode.INVALID_INPUT, _IS_BATCH, field="key")
             return
         decided = Decided(record.transaction, Decision.ABORT, record.at_ms, ErrorCode.CANCELLED)
         self._call.effects.endings.append(EndedTransaction(None, decided, {}, record.at_ms))

@@ -107,6 +107,35 @@ def test_children_that_have_yet_to_start_can_be_cancelled(office):
     assert lines(office.folder, "charges") == []
 
 
+def test_a_program_cancels_children_that_have_yet_to_start(office):
+    office.run("raytx pause --flow renew --reason wait")
+    office.begin().outcome(WAIT_S)
+    assert office.client.cancel_batch("report").answer(WAIT_S) == 4
+    assert office.result() == (0, {"E_CANCELLED": 4})
+    assert office.client.cancel_batch("report").answer(WAIT_S) == 0
+
+
+def test_a_batch_is_not_redriven(office):
+    office.with_two_sleepers()
+    office.client.cancel(key="report/batch").applied().answer(WAIT_S)
+    assert "it is a batch" in office.run("raytx redrive report/batch --include cancelled --yes")
+
+
+def test_a_batch_whose_key_was_cancelled_first_starts_no_child(office):
+    assert office.client.cancel(key="report").outcome(WAIT_S).not_found
+    office.begin()
+    until(lambda: "E_KEY_ABORTED" in office.run("raytx show night"))
+    assert lines(office.folder, "charges") == []
+
+
+def test_a_second_batch_under_a_used_key_says_what_to_change(office):
+    office.begin(["ann"])
+    office.result()
+    note(office.folder, "people", "bob")
+    office.client.submit("nightly", Night(folder=str(office.folder)), key="again").outcome(WAIT_S)
+    until(lambda: "its key 'report' was used before" in office.run("raytx show again"))
+
+
 def test_the_console_cancels_the_open_children(office):
     office.with_two_sleepers()
     [night] = office.client.transactions(TransactionQuery(key="night")).answer(WAIT_S)

@@ -138,14 +138,6 @@ def test_a_cancelled_child_counts_and_a_cancelled_batch_drops_then() -> None:
     assert [ended.outcome(key) for key in ended.started] == ["COMMITTED"] * 2
 
 
-def test_a_redriven_batch_runs_no_child_again_and_reports() -> None:
-    scenario = batch_of([Job(name="a"), Job(name="b", sleep_s=60)])
-    scenario = scenario.cancelled("run/report/batch", after=10 * SECOND)
-    ended = scenario.redriven("run/report/batch", after=100 * SECOND, include=["cancelled"]).run()
-    assert ended.stored("notes") == {"a": 1, "b": 1}
-    assert ended.value("run/report").aborted == {"E_KEY_USED": 2}
-
-
 def test_children_with_one_turn_all_run_through_a_crash() -> None:
     jobs = [Job(name=f"{number}x") for number in range(12)]
     scenario = batch_of([*jobs, Job(name="y")], shards=2)
