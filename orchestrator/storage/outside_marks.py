@@ -43,6 +43,11 @@ def marked_progress(deployment: str, location: str) -> LogProgress:
     return LogProgress(loss_epoch=0, last_record=0)
 
 
+def drop_mark(deployment: str, location: str) -> None:
+    with suppress(*_UNUSABLE):
+        _path_of(deployment, location).unlink()
+
+
 class OutsideMark:
     """A new mark, which replaces that of the log's previous owner; used by one thread."""
 

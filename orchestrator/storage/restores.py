@@ -13,6 +13,8 @@ T = TypeVar("T")
 BACKUP_NOTE: Final = "backup.json"
 # This note of a location that was copied names the copy.
 COPY_NOTE: Final = "copied.json"
+# This note of a copy names its source.
+SOURCE_NOTE: Final = "source.json"
 # The meta value of the log that lists its `Restore`s.
 RESTORES: Final = "restores"
 # The meta value of the log with the times of the losses that operators have closed.

@@ -1,9 +1,9 @@
 """The log's permanent list of the orders that failovers and restores have lost.
 
 An order is listed by its *mark*, with which all its references begin; see `identities`. The marks
-come from the log's own process if that survives a failover, and otherwise from an operator who has
-the providers' records. A surviving order may be listed too, because the log looks for a key's
-transaction first. `lost_requests` says what follows from the list.
+come from the log's own process if that survives a failover, from the source of an outdated copy,
+and otherwise from an operator who has the providers' records. A surviving order may be listed too,
+because the log looks for a key's transaction first. `lost_requests` says what the list permits.
 """
 
 from collections.abc import Iterable

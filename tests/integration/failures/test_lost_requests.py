@@ -18,7 +18,7 @@ from integration import billing_app
 from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import Bill
 from polling import WAIT_S, until
-from raytx import App, Event, Flow, IndefiniteError, Tx
+from raytx import App, Event, Flow, IndefiniteError, Operator, Tx
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Loss, Place
@@ -64,6 +64,7 @@ def restore_overdue(billing: Billing, **flows: Flow) -> None:
 def test_held_flows_appear_as_parked_until_their_events_are_sent_again(billing: Billing) -> None:
     restore_overdue(billing, ann=invoice, bob=invoice, cem=deposit)
     with billing.start(app) as client:
+        Operator(client).list_lost_orders(complete=True, who="ann")
         client.submit(invoice, ANN, key="new").waiting().answer(WAIT_S)
         for filters in ({"parked": True}, {"code": "E_FAILOVER"}):
             assert keys(client, **filters) == ["ann", "bob", "cem"]
@@ -162,7 +163,7 @@ def test_a_planned_move_is_refused_if_lost_commits_were_counted(billing, monkeyp
 @ON_SQLITE
 @pytest.mark.parametrize("way", ["submit", "start", "http"])
 @pytest.mark.parametrize(("flow", "parked"), [("collect", "ann"), ("delegate", "collect/ann")])
-def test_a_surviving_client_charges_no_card_twice(billing, way, flow, parked) -> None:
+def test_a_listed_order_charges_no_card_twice(billing, way, flow, parked) -> None:
     def send(key: str) -> None:
         if way == "http":
             path = f"/v1/flows/{flow}/transactions?wait=0"
@@ -178,11 +179,9 @@ def test_a_surviving_client_charges_no_card_twice(billing, way, flow, parked) ->
         http = TestClient(create_app(caller), base_url="http://localhost")
         send("ann")
         until(charges, ["ann/1"])
-        memory = caller._connection.sent_keys
     billing.restore(backup)
     with billing.start(app) as caller:
-        # A restore on SQLite has a new location, which the first client cannot follow.
-        caller._connection.sent_keys = memory
+        assert Operator(caller).list_lost_orders(billing_app.charged, complete=True, who="ann") == 1
         http = TestClient(create_app(caller), base_url="http://localhost")
         send("ann")
         send("bob")
@@ -212,6 +211,7 @@ def test_a_program_that_connects_again_for_an_outcome_charges_no_card_twice(bill
     shutil.rmtree(billing.data)
     shutil.copytree(backup, billing.data, symlinks=True)
     with billing.start(app) as client:
+        Operator(client).list_lost_orders(keys=["ann"], complete=True, who="ann")
         client.submit(deposit, ANN, key="ann")
         until(lambda: keys(client, parked=True), ["ann"])
     assert charges() == ["ann/1"]

@@ -5,6 +5,7 @@ import shutil
 import time
 from contextlib import closing
 from datetime import timedelta
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -12,7 +13,19 @@ from pydantic import BaseModel
 from typer.testing import CliRunner
 
 from polling import WAIT_S, until
-from raytx import Abort, App, Call, DatabaseService, Event, Flow, Service, Tx, connect
+from raytx import (
+    Abort,
+    App,
+    Call,
+    DatabaseService,
+    Event,
+    Flow,
+    Operator,
+    Service,
+    TransactionQuery,
+    Tx,
+    connect,
+)
 from raytx.cli.main import cli
 from raytx.orchestrator.storage import outside_marks
 from raytx.orchestrator.storage.engines import place_at
@@ -104,8 +117,9 @@ def running(data, app="plain_app"):
     return connect(data, app=f"{__name__}:{app}", in_process=True)
 
 
-def run(data, *keys, flow=buy, app="plain_app"):
+def run(data, *keys, flow=buy, app="plain_app", is_held=False):
     with running(data, app) as client:
+        assert Operator(client).resume_sales(who="ann") is is_held
         return [client.submit(flow, Order(), key=key).applied().answer(WAIT_S) for key in keys]
 
 
@@ -113,6 +127,13 @@ def copy(source, name):
     target = source.parent / name
     shutil.rmtree(target, ignore_errors=True)
     return shutil.copytree(source, target, symlinks=True)
+
+
+def drop(data):
+    if isinstance(data, Path):
+        shutil.rmtree(data)
+    else:
+        place_at(data).unload()
 
 
 def losses(data):
@@ -147,7 +168,7 @@ def test_each_restore_of_the_same_copy_is_noticed(data):
     backup = copy(data, "backup")
     run(data, "o2")
     for key in "o3", "o4":
-        run(copy(backup, "data"), key)
+        run(copy(backup, "data"), key, is_held=True)
         assert losses(data) == 1
 
 
@@ -172,9 +193,12 @@ def test_a_move_to_postgresql_and_back_is_no_loss(data, postgres_url):
     assert losses(data) == 0
 
 
-def test_new_data_at_an_old_location_is_no_loss_and_has_other_keys(data):
+@pytest.mark.parametrize("engine", ["sqlite", "postgres"])
+def test_new_data_at_an_old_location_is_no_loss_and_has_other_keys(data, engine, request):
+    if engine == "postgres":
+        data = request.getfixturevalue("postgres_url")
     run(data, "o1", "o2")
-    shutil.rmtree(data)
+    drop(data)
     run(data, "o1")
     assert (losses(data), len(cards.charged)) == (0, 3)
 
@@ -198,11 +222,13 @@ def test_a_failover_that_turns_out_to_be_lossless_raises_no_later_alarm():
             standby.catch_up(primary)
             primary.stop()
             standby.promote()
-            run(url, "o2")
-            assert losses(url) == 1
-            # Only the log's previous owner can tell that the standby had all commits.
-            with pytest.raises(SupersededError):
-                predecessor.confirm()
+            with running(url) as client:
+                started = client.start(buy, Order(), key="o2")
+                assert losses(url) == 1
+                # Only the log's previous owner can tell that the standby had all commits.
+                with pytest.raises(SupersededError):
+                    predecessor.confirm()
+                assert started.answer(WAIT_S)
         assert losses(url) == 0
         run(url, "o3")
         assert losses(url) == 0
@@ -246,16 +272,44 @@ def test_a_receipt_reveals_a_restore_on_another_machine(data, home, postgres, mo
         copy(backup, "data")
     for machine in "second", "third":
         home(machine)
-        run(data, app="selling_app")
+        run(data, app="selling_app", is_held=lost != "nothing" and machine == "second")
         assert losses(data) == (lost != "nothing")
 
 
-def test_a_lost_order_that_another_process_repeats_is_charged_once(data, home):
-    run(data, "earlier")
-    backup = copy(data, "backup")
+@pytest.mark.parametrize("back", [False, True], ids=["to PostgreSQL", "to a directory"])
+def test_a_rehearsed_move_holds_no_sales(data, postgres_url, back):
+    source, target = (postgres_url, data) if back else (data, postgres_url)
+    run(source, "monday")
+    for number in range(2):
+        raytx("copy", source, target)
+        run(source, f"real-{number}")
+        run(target, f"trial-{number}", "another trial")
+        # The copy lacks an order of its source, which must not run a second time.
+        with running(target) as client:
+            client.submit(buy, Order(), key=f"real-{number}")
+            until(lambda: client.transactions(TransactionQuery(parked=True)).answer(WAIT_S))
+        drop(target)
+    raytx("copy", "--move", source, target)
+    run(target, "friday")
+    assert losses(target) == 0
+
+
+def test_a_second_copy_of_a_source_that_has_not_run_since_is_a_restore(data):
     run(data, "o1")
-    (outcome,) = run(copy(backup, "restored"), "o1")
-    assert (outcome.committed, len(cards.charged)) == (True, 2)
+    moved = data.parent / "moved"
+    for is_held in False, True:
+        shutil.rmtree(moved, ignore_errors=True)
+        raytx("copy", data, moved)
+        run(moved, "o2", is_held=is_held)
+
+
+def test_an_outdated_copy_whose_source_is_gone_holds_sales(data):
+    run(data, "o1")
+    spare = data.parent / "spare"
+    raytx("copy", data, spare)
+    run(data, "o2")
+    shutil.rmtree(data)
+    run(spare, is_held=True)
 
 
 def test_reconcile_finds_the_repeat_of_a_refunded_order(data):
@@ -294,3 +348,12 @@ def test_reconcile_finds_a_payment_that_only_the_lost_run_has_made(data):
         assert "without this payment: refund it" in advice(reference, 1)
     found = json.loads(raytx("reconcile", "--charged", committed, "--json", "--data", data))
     assert [(one["key"], one["is_relied_on"]) for one in found["charged"]] == [("committed", True)]
+
+
+def test_new_data_beside_the_receipts_of_the_old_is_no_loss(data, postgres, monkeypatch):
+    """That is what `raytx dev --fresh` and many test suites leave."""
+    monkeypatch.setenv("RAYTX_SALES_URL", postgres.url)
+    for _ in range(2):
+        assert run(data, "o1", flow=sell, app="selling_app")[0].committed
+        assert losses(data) == 0
+        drop(data)
