@@ -98,7 +98,8 @@ def test_a_held_flow_is_parked_in_every_view_and_the_console_can_retry_it(billin
         checked = billing.run("status", "--check", "--json")
         assert checked.exit_code == 1
         advice = json.loads(checked.stdout)["advice"]
-        (problem,) = [one["what"] for one in advice if one["severity"] == "bad"]
+        held, problem = [one["what"] for one in advice if one["severity"] == "bad"]
+        assert held.startswith("sales are held")
         assert problem.startswith("1 parked: E_FAILOVER")
     txn = shown["transaction"]
     site = ConsoleSite(DataDirectory(Path(billing.data)), Access(), app="")

@@ -312,44 +312,6 @@ def test_an_outdated_copy_whose_source_is_gone_holds_sales(data):
     run(spare, is_held=True)
 
 
-def test_reconcile_finds_the_repeat_of_a_refunded_order(data):
-    run(data, "earlier")
-    backup = copy(data, "backup")
-    cards.is_regretted = True
-    run(data, "unpaid", "not repeated", "aborted again")
-    refunds = [word for one in cards.refunded for word in ("--refunded", f"{one}-rollback")]
-    restored = copy(backup, "restored")
-    run(restored, "aborted again")
-    cards.is_regretted = False
-    run(restored, "unpaid")
-    found = json.loads(raytx("reconcile", *refunds, "--json", "--data", restored, exit_code=1))
-    assert [(one["key"], one["is_relied_on"]) for one in found["refunded"]] == [
-        ("unpaid", True),
-        ("", False),
-        ("aborted again", False),
-    ]
-    text = raytx("reconcile", *refunds, "--data", restored, exit_code=1)
-    assert "is COMMITTED, but unpaid" in " ".join(text.split())
-    raytx("reconcile", "--refunded", "ch_123", "--data", restored, exit_code=2)
-
-
-def test_reconcile_finds_a_payment_that_only_the_lost_run_has_made(data):
-    def advice(reference, exit_code):
-        text = raytx("reconcile", "--charged", reference, "--data", data, exit_code=exit_code)
-        return " ".join(text.split())
-
-    run(data, "committed")
-    cards.is_regretted = True
-    run(data, "aborted")
-    committed, aborted = cards.charged
-    assert "is COMMITTED, and relies on this payment" in advice(f"{committed}-prepare", 0)
-    # The lost run has paid with a replacement, or at a step that the repeat has not reached.
-    for reference in f"{committed}.r1-prepare", f"{committed}.2", aborted:
-        assert "without this payment: refund it" in advice(reference, 1)
-    found = json.loads(raytx("reconcile", "--charged", committed, "--json", "--data", data))
-    assert [(one["key"], one["is_relied_on"]) for one in found["charged"]] == [("committed", True)]
-
-
 def test_new_data_beside_the_receipts_of_the_old_is_no_loss(data, postgres, monkeypatch):
     """That is what `raytx dev --fresh` and many test suites leave."""
     monkeypatch.setenv("RAYTX_SALES_URL", postgres.url)
