@@ -142,9 +142,10 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     ),
     Hazard.SWALLOWED_REFUSAL: HazardEntry(
         HazardScope.SERVICE,
-        "A MySQL routine catches the error with which XA refuses a statement, such as `ROLLBACK`, "
-        "and continues without it. A [matching `START TRANSACTION` and `COMMIT`]"
-        "(../how-to/mysql.md#stored-routines) pass. In a query, this also covers writes.",
+        "A MySQL routine catches the error with which XA refuses a statement, such as `COMMIT`, "
+        "and [continues without it](../how-to/mysql.md#stored-routines). In a query, this also "
+        "covers writes.",
+        "Remove `START TRANSACTION` and `COMMIT`. "
         "Use `SAVEPOINT` and `ROLLBACK TO`, and `WITH` instead of a temporary table.",
     ),
     Hazard.WRITE_IN_GET: HazardEntry(

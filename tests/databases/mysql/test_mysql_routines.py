@@ -1,4 +1,4 @@
-"""A MySQL routine that catches XA's refusals passes only with matching boundaries."""
+"""A MySQL routine that catches XA's refusals fails its step."""
 
 import json
 from uuid import uuid4
@@ -18,7 +18,7 @@ ADD = "INSERT INTO notes VALUES ('note')"
 START = "START TRANSACTION"
 PAIR = f"{START}; {ADD}; COMMIT"
 ROUTINES = {
-    "pair": f"{IGNORE}; {PAIR}",
+    "plain": f"{IGNORE}; {ADD}",
     "exits": f"DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN END; {PAIR}",
     "undoes": f"{IGNORE}; {START}; {ADD}; ROLLBACK",
     "only_commits": f"{IGNORE}; {ADD}; COMMIT",
@@ -77,25 +77,22 @@ def refusal_of(steps, *statements):
     return failure.message
 
 
-@pytest.mark.slow
-def test_matching_boundaries_pass_and_their_writes_end_with_the_flow(url, steps):
-    notes_by_body = {
-        PAIR: 1,
-        f"{PAIR}; {PAIR}": 2,
-        f"{START}; {ADD}; COMMIT AND CHAIN": 1,
-        f"{START} READ WRITE; {ADD}; COMMIT WORK": 1,
-        f"{START}; CALL pair(); {ADD}; COMMIT": 2,
-        f"{START}; {ADD}; SAVEPOINT own; {ADD}; ROLLBACK TO own; COMMIT": 1,
-    }
-    for number, (body, count) in enumerate(notes_by_body.items()):
-        create(url, f"own{number}", f"{IGNORE}; {body}")
-        for end, notes in ((steps.abort, []), (steps.commit, ["note"] * count)):
-            steps.run(send(f"CALL own{number}()"))
-            assert end() == notes, body
+def test_an_error_handler_that_a_matching_pair_has_run_skips_no_work(url, steps):
+    notes_failure = "DECLARE failed bool DEFAULT false; DECLARE CONTINUE HANDLER FOR SQLEXCEPTION"
+    guarded = f"{START}; IF NOT failed THEN {ADD}; END IF; COMMIT"
+    create(url, "skips", f"{notes_failure} SET failed = true; {guarded}")
+    assert "remove START TRANSACTION" in refusal_of(steps, "CALL skips()")
 
 
-def test_any_other_skipped_statement_fails_its_step_which_changes_nothing(url, steps):
+def test_a_savepoint_passes(url, steps):
+    create(url, "own", f"{IGNORE}; {ADD}; SAVEPOINT own; {ADD}; ROLLBACK TO own")
+    steps.run(send("CALL own()"))
+    assert steps.commit() == ["note"]
+
+
+def test_any_skipped_statement_fails_its_step_which_changes_nothing(url, steps):
     wrong = [
+        PAIR,
         f"{START}; {ADD}",
         f"{ADD}; COMMIT",
         f"{START}; {START}; {ADD}",
@@ -115,17 +112,17 @@ def test_any_other_skipped_statement_fails_its_step_which_changes_nothing(url, s
     for number, body in enumerate(wrong):
         create(url, f"own{number}", f"{IGNORE}; {body}")
         refusal_of(steps, f"CALL own{number}()")
-        refusal_of(steps, "CALL pair()", f"CALL own{number}()", "CALL pair()")
-        steps.run(send("CALL pair()"))
+        refusal_of(steps, "CALL plain()", f"CALL own{number}()", "CALL plain()")
+        steps.run(send("CALL plain()"))
         assert steps.commit() == ["note"], body
 
 
-def test_the_boundaries_of_different_steps_do_not_match(steps):
-    steps.run(send("CALL pair()", "CALL pair()"))
+def test_a_failed_step_does_not_count_against_the_next(steps):
+    steps.run(send("CALL plain()", "CALL plain()"))
     refusal_of(steps, "CALL exits()")
     refusal_of(steps, "CALL only_commits()")
     refusal_of(steps, "CALL exits()")
-    steps.run(send("CALL pair()"))
+    steps.run(send("CALL plain()"))
     assert steps.commit() == ["note"] * 3
 
 
@@ -136,7 +133,7 @@ def test_boundaries_that_no_routine_has_caught_hide_nothing(url, steps):
             assert "must not end the transaction" in steps.attempt(send(uncaught)).message
         refusal_of(steps, "CALL truncates()")
         steps.attempt(send(first))
-        steps.run(send("CALL pair()"))
+        steps.run(send("CALL plain()"))
         assert steps.commit() == ["note"]
 
 
@@ -147,17 +144,16 @@ def test_an_init_command_changes_no_verdict(url, steps_of, command):
     service.init_command = command
     steps = steps_of(service)
     for _ in range(2):
-        steps.run(send("CALL pair()"))
+        steps.run(send("CALL plain()"))
         assert steps.commit() == ["note"]
         refusal_of(steps, "CALL truncates()")
         assert steps.abort() == []
 
 
 def test_a_step_keeps_its_own_refusal_or_exception(steps):
-    assert steps.attempt(send("CALL pair()", result=Refused("NO"))).code == "NO"
-    assert (
-        steps.attempt(lambda db: send("CALL pair()")(db) or 1 / 0).cause is jobs.FailureCause.RAISED
-    )
+    assert steps.attempt(send("CALL plain()", result=Refused("NO"))).code == "NO"
+    failure = steps.attempt(lambda db: send("CALL plain()")(db) or 1 / 0)
+    assert failure.cause is jobs.FailureCause.RAISED
     assert steps.commit() == []
 
 
@@ -167,7 +163,7 @@ def test_an_interrupted_step_does_not_count_against_the_next(steps):
         raise SystemExit
 
     assert isinstance(steps.attempt(work), jobs.Failure)
-    steps.run(send("CALL pair()"))
+    steps.run(send("CALL plain()"))
     assert steps.commit() == ["note"]
 
 
@@ -177,7 +173,7 @@ def test_the_refusal_names_the_routine(url, steps):
     assert "routine `exits` has" in refusal_of(steps, "CALL exits()")
     forgotten = refusal_of(steps, "CALL undoes()", *["DO 1"] * 10)
     assert "routine, perhaps `exits` or `undoes`, has" in forgotten
-    assert "`undoes`" in refusal_of(steps, "CALL undoes()", "CALL pair()")
+    assert "`undoes`" in refusal_of(steps, "CALL undoes()", "CALL plain()")
 
 
 def test_a_user_who_cannot_read_the_statements_gets_no_name(url, steps_of):
@@ -193,7 +189,7 @@ def test_a_user_who_cannot_read_the_statements_gets_no_name(url, steps_of):
     sql(url, "; ".join(f"GRANT {grant} TO '{user}'" for grant in grants))
     steps = steps_of(Journal(url.replace("//root@", f"//{user}@")))
     assert "a stored routine has caught" in refusal_of(steps, "CALL undoes()")
-    steps.run(send("CALL pair()"))
+    steps.run(send("CALL plain()"))
     assert steps.commit() == ["note"]
 
 
