@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.definitions.batch import Batch, ChildPositions, Findings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.transport import call_until_answered
@@ -185,6 +187,8 @@ def _request_of(step: _Step, position: int) -> SubmitRequest:
         # An earlier release has let an operator redrive the batch.
         identity = child_identity(begun.transaction, begun.identity, start)
     origin = Parent(begun.transaction, BATCH_SERVICE, step.command.traceparent, identity)
+    if isinstance(begun.origin, Parent) and begun.origin.transaction in start.key:
+        origin = replace(origin, has_id_in_key=True)
     return SubmitRequest(0, start.key, start.saga, start.input, duration_ms=0, origin=origin)
 
 

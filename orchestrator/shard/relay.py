@@ -52,6 +52,7 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         make_port: makes the ports to other shards.
         handle: handles a batch in this shard. The answers must be passed to `deliver`.
         receive: gets the replies to the commands.
+        parent_of: returns the id of the flow that has started a transaction, or "".
     """
 
     key = attrgetter("number")
@@ -63,12 +64,15 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         make_port: MakePort,
         handle: Callable[[ClientBatch], None],
         receive: Callable[[list[Reply]], None],
+        *,
+        parent_of: Callable[[str], str],
     ) -> None:
         self.name = name
         (self._index, self._shards) = shard
         self._make_port = make_port
         self._handle = handle
         self._receive = receive
+        self._parent_of = parent_of
         self._clients: dict[int, BatchingClient[RelayedRequest, OutcomeMessage]] = {}
         self._counter = itertools.count(1)
         # A step keeps its number until it is answered, so an answer counts for the latest attempt.
@@ -83,7 +87,7 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
             step = command.transaction, command.step
             number = self._numbers[step] = self._numbers.get(step) or next(self._counter)
             self._commands[number] = command
-            requests.append(_request_of(number, command))
+            requests.append(_request_of(number, command, self._parent_of(command.transaction)))
         self._route(requests)
 
     def forget(self, step: tuple[str, str]) -> None:
@@ -158,7 +162,7 @@ def is_temporary(refusal: OutcomeMessage) -> bool:
     )
 
 
-def _request_of(number: int, command: Command) -> RelayedRequest:
+def _request_of(number: int, command: Command, grandparent: str) -> RelayedRequest:
     step = decode_send(command.request)
     parent = Parent(command.transaction, command.step, command.traceparent)
     if isinstance(step, StartStep):
@@ -171,6 +175,7 @@ def _request_of(number: int, command: Command) -> RelayedRequest:
             identity=child_identity(parent.transaction, own_identity, named),
             is_cancelled=is_cancelled,
             parent_identity=own_identity if step.saga == BATCH_FLOW else "",
+            has_id_in_key=step.ends_batch and bool(grandparent) and grandparent in step.key,
         )
         return SubmitRequest(
             number,

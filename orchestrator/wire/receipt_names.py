@@ -40,7 +40,9 @@ class OrderName(NamedTuple):
         origin = begun.origin
         former = begun.receipt_identity
         # A key that contains the parent's id changes if the parent begins again.
-        is_unstable = isinstance(origin, Parent) and origin.transaction in begun.key
+        is_unstable = isinstance(origin, Parent) and (
+            origin.has_id_in_key or origin.transaction in begun.key
+        )
         name = former if is_unstable else receipt_prefix(begun.key)
         if isinstance(origin, Redrive):
             name = origin.receipt_name or name

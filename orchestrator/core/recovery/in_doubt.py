@@ -14,6 +14,10 @@ votes, and its callers are asked to retry.
 
 A decider answers one question at a time, and each open question is repeated every second. So only a
 few are open at once, and flows with a caller go first.
+
+The change feed should list the changes to a row as they happened. So the copies go to the log
+together, in the order of their decisions, and before any new commit of that decider. That order is
+given up if the questions are so many that new commits would wait noticeably.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.commit.decisions import SealOrder
 from raytx.orchestrator.core.commit.parking import parked_code
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.policy import loss_rules
@@ -46,6 +51,8 @@ from raytx.orchestrator.wire.records import (
 # How many flows are asked about at once, if they have the same deciders.
 # The commits of running flows share the decider's connection, and wait behind these questions.
 ASKED_MAX = 8
+# The most flows in doubt for whose answers other commits wait.
+ORDERED_MAX = 256
 _DECISION: Final = msgspec.msgpack.Decoder(Decided)
 
 
@@ -55,6 +62,9 @@ class _Backlog:
 
     unasked: dict[str, None] = field(default_factory=dict)
     asked: set[str] = field(default_factory=set)
+    # Whether the commits wait for the last answer, and those that have been found so far.
+    is_ordered: bool = False
+    commits: list[tuple[StoredTransaction, Decided]] = field(default_factory=list)
 
 
 class InDoubt:
@@ -73,6 +83,7 @@ class InDoubt:
         call: CoreCall,
         open_transactions: OpenTransactions,
         receipts: ReceiptChecks,
+        seal_order: SealOrder,
         load: Callable[[list[StoredTransaction]], object],
     ) -> None:
         self.deciders: Collection[Decider] = ()
@@ -81,6 +92,7 @@ class InDoubt:
         self._call = call
         self._open = open_transactions
         self._receipts = receipts
+        self._seal_order = seal_order
         self._load = load
         self._backlogs: defaultdict[tuple[str, ...], _Backlog] = defaultdict(_Backlog)
 
@@ -96,7 +108,11 @@ class InDoubt:
                 certain.append(stored)
         for stored, deciders in sorted(doubted, key=lambda one: one[0].begun.has_no_caller):
             self.flows[stored.begun.transaction] = stored
-            self._backlogs[deciders].unasked[stored.begun.transaction] = None
+            backlog = self._backlogs[deciders]
+            backlog.unasked[stored.begun.transaction] = None
+            if len(doubted) <= ORDERED_MAX and not backlog.is_ordered:
+                backlog.is_ordered = True
+                self._seal_order.hold(deciders)
             self._ask_next(deciders)
         self._load(certain)
 
@@ -150,9 +166,25 @@ class InDoubt:
         self._backlogs[services].asked.discard(check.transaction)
         self._ask_next(services)
         stored = self.flows.get(check.transaction)
-        if stored is None or check.transaction in self._backlogs[services].unasked:
-            # The partition has moved on to yet another shard, and may have come back since.
+        # The partition may have moved on to yet another shard, and may have come back since.
+        if stored is not None and check.transaction not in self._backlogs[services].unasked:
+            self._take_answer(stored, check)
+        self._adopt_commits(services)
+
+    def _adopt_commits(self, services: tuple[str, ...]) -> None:
+        """Copy the commits into the log, whose replies go to `on_decided`."""
+        backlog = self._backlogs[services]
+        if backlog.is_ordered and backlog.asked:
             return
+        for stored, decided in sorted(backlog.commits, key=lambda commit: commit[1].at_ms):
+            if decided.transaction in self.flows:
+                self._call.effects.records += records_to_adopt(stored, decided)
+        backlog.commits.clear()
+        if backlog.is_ordered:
+            backlog.is_ordered = False
+            self._seal_order.release(services)
+
+    def _take_answer(self, stored: StoredTransaction, check: ReceiptCheck) -> None:
         decided = _DECISION.decode(check.decision) if check.decision else None
         if decided is None and check.is_blocked_by_vote and not stored.predates_loss:
             # Rarely, a prepared transaction from before `commits_last` blocks the tombstone.
@@ -161,8 +193,8 @@ class InDoubt:
             # The crash came before the COMMIT.
             self._release(stored)
         elif loss_rules.may_adopt(stored, decided, self.loss_epoch):
-            # The crash came after the COMMIT. The log's reply goes to `on_decided`.
-            self._call.effects.records += records_to_adopt(stored, decided)
+            # The crash came after the COMMIT.
+            self._backlogs[tuple(check.databases)].commits.append((stored, decided))
         else:
             # Only after a restore: the decision is from a lost run, whose other votes may be gone.
             self._release(replace(stored, predates_loss=True, retried_after_loss=True))

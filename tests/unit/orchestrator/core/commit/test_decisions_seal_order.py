@@ -1,9 +1,13 @@
 """The log gets a decider's commits in the order of their seals, and not in that of the replies."""
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
+from raytx.orchestrator.core.recovery import in_doubt
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import NO_FIELDS, Status
+from raytx.orchestrator.wire.records import Decided, encode
 from unit.orchestrator.core.decider_bench import DeciderBench
 
 
@@ -51,3 +55,34 @@ def test_nobody_waits_for_a_flow_that_another_shard_has_taken(bench):
     bench.reply(bench.seals[1], Status.YES, result=NO_FIELDS)
     bench.run(bench.core.drop_partitions([partition_of(bench.seals[0].transaction)], bench.now_ms))
     assert logged(bench) == [1, 2]
+
+
+def restarted(bench):
+    """Crash the shard, and return the decisions in the receipts, which are 1 ms apart."""
+    sealed = [msgspec.msgpack.decode(seal.request, type=Decided) for seal in bench.seals]
+    bench.sent.clear()
+    bench.restart()
+    return [replace(one, at_ms=one.at_ms - number) for number, one in enumerate(sealed)]
+
+
+def answer_fence(bench, decided):
+    fence = next(one for one in bench.fences if one.transaction == decided.transaction)
+    bench.reply(fence, Status.YES, result=encode(decided))
+
+
+def test_the_commits_of_a_crashed_shard_keep_their_order_and_precede_new_ones(bench):
+    committed = restarted(bench)
+    bench.submit("new")
+    bench.reply(bench.seals[-1], Status.YES, result=NO_FIELDS)
+    for decided in committed:
+        assert bench.decisions == []
+        answer_fence(bench, decided)
+    expected = [bench.id(key) for key in ("third", "second", "k", "new")]
+    assert [decided.transaction for decided in bench.decisions] == expected
+
+
+def test_no_commit_waits_for_a_long_backlog_of_questions(bench, monkeypatch):
+    monkeypatch.setattr(in_doubt, "ORDERED_MAX", 2)
+    first, *_ = restarted(bench)
+    answer_fence(bench, first)
+    assert bench.decisions == [first]
