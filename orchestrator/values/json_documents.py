@@ -296,7 +296,7 @@ def parse_at(text: str, first_line: int, start: int) -> tuple[Any, int]:
         return _DECODER.raw_decode(text, start)
     except json.JSONDecodeError as error:
         if error.pos >= len(text):
-            problem = "not JSON: the value that begins here is incomplete: the file is cut off"
+            problem = "not JSON: the value that begins here is incomplete: its end is missing"
         else:
             line = first_line + error.lineno - 1
             problem = f"not JSON: column {error.colno}: {_REMEDIES.get(error.msg, error.msg)}"

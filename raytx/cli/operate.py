@@ -13,24 +13,20 @@ from typing import Annotated, Any, NoReturn
 import msgspec
 import typer
 from msgspec.structs import replace
+from rich.console import Group
 from rich.text import Text
 
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.deployed import deployed_names, existing, open_log
 from raytx.admin.number_text import plural
-from raytx.admin.operator import (
-    TIMEOUT_S,
-    ActionResult,
-    Operator,
-    Selection,
-    implies_lookup,
-    with_defaults,
-)
+from raytx.admin.operator import TIMEOUT_S, ActionResult, Operator, Selection, with_defaults
+from raytx.admin.statements import is_meant
 from raytx.cli.options import (
     DATA_DEFAULT,
     AnswerTimeout,
     Data,
     Filters,
+    FiltersWithBatch,
     Json,
     TransactionId,
     flow_option,
@@ -40,6 +36,7 @@ from raytx.cli.options import (
 from raytx.cli.output import (
     EXIT_BAD,
     EXIT_UNREACHABLE,
+    complete_commands,
     make_table,
     print_note,
     print_result,
@@ -68,6 +65,10 @@ DryRun = Annotated[
 Limit = Annotated[int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
+LookedUpStep = Annotated[str, option("STEP", "With --not-served: the step that you looked up.")]
+Attempt = Annotated[
+    int, typer.Option(min=1, metavar="N", help="With --not-served: the attempt that you looked up.")
+]
 PausedFlow = Annotated[str | None, flow_option("Name of a flow.")]
 FlowName = Annotated[str, typer.Argument(metavar="FLOW", help="Name of a flow.")]
 PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
@@ -94,15 +95,17 @@ class Acting:
 def retry(
     ids: Ids = None,
     *,
-    filters: Filters,
+    filters: FiltersWithBatch,
     limit: Limit = LIMIT_MAX,
     served: Annotated[
         list[str] | None,
         option("STEP", "After a restore: a step that a provider has served; name all of them."),
     ] = None,
     not_served: Annotated[
-        bool, typer.Option("--not-served", help="After a restore: no provider has served it.")
+        bool, typer.Option("--not-served", help="State that the providers have no record of it.")
     ] = False,
+    step: LookedUpStep = "",
+    attempt: Attempt = 1,
     dry_run: DryRun = False,
     yes: Yes = False,
     reason: Reason = "",
@@ -114,15 +117,17 @@ def retry(
     Without --state, filters select open transactions. With --served, a transaction commits together
     with those steps or is parked again. With --not-served, it may also abort.
 
+    A step that is parked with E_KEY_FORGOTTEN needs --not-served, which allows one more attempt.
+    `raytx show` says what to look up first, and has the whole command.
+
     Example: raytx retry --parked --service payment --reason "payment is fixed"
     """
     if served and not_served:
         raise invalid_input("--served and --not-served contradict each other: choose one")
     selection = selection_of(ids, filters, limit)
     steps = [] if not_served else served or None
-    results = _act_on(
-        "retry", selection, acting, dry_run=dry_run, yes=yes, reason=reason, served=steps
-    )
+    options = {"reason": reason, "served": steps, "step": step, "attempt": attempt}
+    results = _act_on("retry", selection, acting, dry_run=dry_run, yes=yes, **options)
     _exit_with(results, as_json=as_json)
 
 
@@ -140,6 +145,8 @@ def cancel(
     not_served: Annotated[
         bool, typer.Option("--not-served", help="The provider lacks the awaited perform_ step.")
     ] = False,
+    step: LookedUpStep = "",
+    attempt: Attempt = 1,
     batch: Annotated[
         bool, typer.Option("--batch", help="Cancel all open children of the batch with this key.")
     ] = False,
@@ -156,6 +163,7 @@ def cancel(
     """
     selection = selection_of(ids, filters, limit)
     options = {"reason": reason, "series": series, "not_served": not_served, "batch": batch}
+    options |= {"step": step, "attempt": attempt}
     results = _act_on("cancel", selection, acting, dry_run=dry_run, yes=yes, **options)
     if batch and not (as_json or dry_run):
         # A batch may have 100,000 children, so list only those that need a look.
@@ -342,6 +350,7 @@ def acts(
             if "served" in entry
             else entry["step"]
         )
+        step += f" attempt {entry['attempt']} not served" if "attempt" in entry else ""
         cells = (iso(entry["stored_ms"]), entry["who"], entry["act"], on, step, entry["reason"])
         table.add_row(*map(Text, cells))
     print_result(
@@ -386,7 +395,7 @@ def _act_on(
             if not (dry_run or yes):
                 found = act(selection, dry_run=True)
                 if name == "retry":
-                    act = partial(act, looked_up=implies_lookup(selection))
+                    act = partial(act, looked_up=is_meant(selection))
                 skipped = [one for one in found if one.code == ErrorCode.KEY_FORGOTTEN]
                 ids = confirmed(name, [one for one in found if one.code != ErrorCode.KEY_FORGOTTEN])
                 return [*act(ids, dry_run=False), *skipped]
@@ -469,6 +478,7 @@ def _action_json(stored: StoredAct) -> dict[str, Any]:
         **({"schedule": act.schedule} if act.schedule else {}),
         **({"redriven_as": act.redriven_as} if act.redriven_as else {}),
         **({"version": act.version} if act.version else {}),
+        **({"attempt": act.attempt} if act.attempt else {}),
         **({} if act.served is None else {"served": list(act.served)}),
     }
 
@@ -490,12 +500,15 @@ def _note_omitted_sleepers(operator: Operator, selection: Selection) -> None:
 
 def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
     table = make_table("transaction", "flow", "state before", "result", "code", "message")
+    notes: list[Text] = []
     for action in results:
         done = action.done.replace("_", " ")
-        message = redact(action.message)
+        # Advice has commands, which a cell would break up.
+        message, _, advice = redact(action.message).partition("\n")
+        notes += [Text(f"{action.transaction}:\n{complete_commands(advice)}")] if advice else []
         table.add_row(
             *map(Text, (action.transaction, action.saga, action.state, done, action.code, message))
         )
-    text = table if results else "no matching transactions"
+    text = Group(table, *notes) if results else "no matching transactions"
     print_result(results_json(results), text, as_json=as_json)
     raise typer.Exit(exit_code(results))

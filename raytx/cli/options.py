@@ -195,6 +195,16 @@ class Filters:
         return check_query(query)
 
 
+@dataclass(frozen=True, kw_only=True)
+class FiltersWithBatch(Filters):
+    """The options of `list` and `retry`. In `cancel`, `--batch` has another meaning."""
+
+    batch: Annotated[str | None, option("KEY", "Key of a batch, to select its children.")] = None
+
+    def query(self, **more: Any) -> TransactionQuery:
+        return super().query(batch=self.batch, **more)
+
+
 def as_command(function: Callable[..., None]) -> Callable[..., None]:
     """Wrap a function for Typer, so that errors are reported and option groups are expanded.
 

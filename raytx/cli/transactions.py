@@ -19,7 +19,14 @@ from raytx.admin.transactions.label_names import unknown_label
 from raytx.admin.transactions.listed import one_line, redriven_attempts, returned_values
 from raytx.admin.transactions.waits import awaited, wait_json
 from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, Data, Filters, Json, option, statuses_if_running
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    Data,
+    FiltersWithBatch,
+    Json,
+    option,
+    statuses_if_running,
+)
 from raytx.cli.output import print_note, print_result, styled_state
 from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place
@@ -39,7 +46,7 @@ _VALUE_CHARS_MAX = 60
 def list_transactions(
     *,
     data: Data = DATA_DEFAULT,
-    filters: Filters,
+    filters: FiltersWithBatch,
     after: Annotated[
         str | None, option("ID", "Show the next page, starting after this transaction.")
     ] = None,

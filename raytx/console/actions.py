@@ -6,15 +6,16 @@ allows it. The shard checks the state again when the action arrives.
 
 import itertools
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from raytx.admin.operator import implies_lookup
+from raytx.admin.timeline.history import Timeline
 from raytx.console.pages import Site, describe_error, operator_of, reason_of
 from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
+from raytx.console.schemas import expected_in, skeleton_of
 from raytx.console.security import RequestRefused
 from raytx.orchestrator.errors import ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
@@ -26,8 +27,10 @@ from raytx.orchestrator.wire.ids import is_id
 TRANSACTIONS_MAX = 500
 NAME_LENGTH_MAX = 128
 RESULTS_MAX = 100
+CHILDREN_LISTED_MAX = 100
 # A longer number is not parsed, because `int` raises an error for thousands of digits.
 _NUMBER_DIGITS_MAX = 127
+_ATTEMPT_DIGITS_MAX = 9
 _PAUSES = ("pause", "resume")
 NAMES = (*ACTION_STATES, *_PAUSES)
 
@@ -48,19 +51,41 @@ class ConsoleAction(NamedTuple):
     result: str = ""
     # Whether this cancel concerns the open children of a batch.
     is_for_batch: bool = False
-    # Whether a filter has chosen the transactions, so that a retry says nothing about providers.
-    is_unchecked: bool = False
+    # The attempt of `step` that the operator has seen, if its key may be forgotten.
+    attempt: int = 0
 
     @property
-    def target(self) -> str:
-        if self.is_for_batch:
-            return f"the open children of batch {self.transactions[0]}"
-        if self.name == "resolve" and self.step:
-            return f"step {self.step} of {self.transactions[0]}"
+    def verb(self) -> str:
+        """The action in words that say what it does, as on its button."""
+        if self.name == "retry" and self.attempt:
+            return "Send again"
+        if self.name != "resolve":
+            return self.name.capitalize()
+        if not self.step:
+            return "Abort without undoing"
+        return "Record the result" if self.is_for_pivot else "Mark as done"
+
+    @property
+    def title(self) -> str:
         if self.name in _PAUSES:
-            return f"flow {self.flow}" if self.flow else f"service {self.service}"
+            return f"{self.verb} {f'flow {self.flow}' if self.flow else f'service {self.service}'}"
         count = len(self.transactions)
-        return self.transactions[0] if count == 1 else f"{count} transactions"
+        target = self.transactions[0] if count == 1 else f"{count} transactions"
+        if self.is_for_batch:
+            return f"Cancel the open children of batch {target}"
+        if self.name == "resolve" or (self.name == "retry" and self.attempt):
+            return f"{self.verb}: {f'step {self.step} of ' if self.step else ''}{target}"
+        return f"{self.verb} {target}"
+
+    def for_present_state(self, found: Timeline) -> Self:
+        """Choose the form that fits the transaction, wherever the operator has come from."""
+        calls = [call for call in found.unanswered_calls if self.step in ("", call.step)]
+        if self.name == "retry" and calls and (self.step or not found.awaits_loss):
+            return self._replace(step=calls[0].step, attempt=calls[0].attempt)
+        if self.name == "cancel" and found.protected_by and not self.is_for_batch:
+            attempt = next((call.attempt for call in calls if call.is_awaited), 0)
+            return self._replace(is_for_pivot=True, step=found.unanswered_step, attempt=attempt)
+        return self
 
     def arguments(self, who: str, reason: str) -> dict[str, Any]:
         recorded = {"who": who, "reason": reason}
@@ -74,9 +99,19 @@ class ConsoleAction(NamedTuple):
         finding: dict[str, Any] = {"batch": True} if self.is_for_batch else {}
         if self.served is not None:
             finding = {"served": self.served} if self.name == "retry" else {"not_served": True}
-        if self.is_unchecked and self.name == "retry":
+        if self.served == () and self.attempt:
+            finding |= {"step": self.step, "attempt": self.attempt}
+        elif self.served == () and self.name == "retry":
             finding["looked_up"] = False
         return {"transactions": list(self.transactions), **recorded, **finding}
+
+    def leaves_out(self, one: TransactionSummary) -> bool:
+        """Whether this is a plain retry, and the transaction needs a look at its provider."""
+        codes = {step.code for step in one.parked_steps}
+        is_plain_retry = self.name == "retry" and not self.attempt
+        return (
+            is_plain_retry and ErrorCode.KEY_FORGOTTEN in codes and ErrorCode.FAILOVER not in codes
+        )
 
     def applies_to(self, one: TransactionSummary | None) -> bool:
         if one is not None and self.is_for_batch:
@@ -84,6 +119,8 @@ class ConsoleAction(NamedTuple):
         if one is not None and self.is_for_pivot:
             return one.state == "preparing"
         if one is None or one.state not in ACTION_STATES[self.name]:
+            return False
+        if self.leaves_out(one):
             return False
         if one.sleeping:
             # A sleeper is parked while its overdue wait needs an operator's answer.
@@ -104,6 +141,20 @@ class ActionReport(NamedTuple):
         found = self.value if isinstance(self.value, list) else [self.value]
         return [item for item in found if isinstance(item, dict)]
 
+    @property
+    def listed(self) -> list[dict[str, Any]]:
+        """A batch may have 100,000 children, so only the first that need a look are listed."""
+        if not self.action.is_for_batch:
+            return self.transactions
+        return [one for one in self.transactions if one["done"] != "done"][:CHILDREN_LISTED_MAX]
+
+    @property
+    def wrong_input(self) -> str:
+        """Why the deployment has refused what the operator typed about one transaction, or ""."""
+        is_typed = self.action.result or self.action.served
+        wrong = [one for one in self.transactions if one["code"] == ErrorCode.INVALID_INPUT]
+        return wrong[0]["message"] if is_typed and len(wrong) == len(self.transactions) == 1 else ""
+
 
 class ActionPages:
     """The pages for operator actions."""
@@ -120,11 +171,10 @@ class ActionPages:
         if not ids and "ticked" in query:
             return RedirectResponse("/parked?ticked=none", 303)
         if name not in BULK_ACTIONS or ids or not query.get("matching"):
-            return self._confirmation(request, _action_of(query, ids))
+            return self._confirmation(request, _action_of(query, ids), is_new=True)
         filters = action_filters_of(query)
         found = self._site.queries.matching(name, filters, TRANSACTIONS_MAX + 1)
-        is_unchecked = not implies_lookup(filters.query(limit=1))
-        action = ConsoleAction(name, tuple(found[:TRANSACTIONS_MAX]), is_unchecked=is_unchecked)
+        action = ConsoleAction(name, tuple(found[:TRANSACTIONS_MAX]))
         omits = name == "cancel" and self._site.queries.omits_sleepers(filters)
         sleepers = filters._replace(sleeping="yes").address(after="") if omits else ""
         return self._confirmation(
@@ -143,12 +193,14 @@ class ActionPages:
         try:
             who = operator_of(request)
             reason = reason_of(request)
-            _refuse_contradiction(action, form)
+            _check_finding(action, form)
             value = self._site.connection.request(action.name, action.arguments(who, reason))
         except RaytxError as error:
             status = 400 if error.code == ErrorCode.INVALID_INPUT else 409
             return self.ask_again(request, describe_error(error), status)
         result = ActionReport(action, who, reason, value)
+        if problem := result.wrong_input:
+            return self.ask_again(request, describe_error(invalid_input(problem)), 400)
         number = next(self._numbers)
         self._results[number] = result
         self._results.pop(number - RESULTS_MAX, None)
@@ -162,7 +214,8 @@ class ActionPages:
             raise RequestRefused(
                 404, "This result has expired.", "The Actions page lists every action."
             )
-        return self._site.render(request, "result.html", result=found)
+        known = self._site.queries.summaries([one["transaction"] for one in found.listed])
+        return self._site.render(request, "result.html", result=found, known=known)
 
     def _confirmation(
         self,
@@ -173,9 +226,18 @@ class ActionPages:
         status: int = 200,
         more: bool = False,
         omitted: str = "",
+        is_new: bool = False,
     ) -> Response:
         """`omitted` is the query string for the sleeping flows that the selection leaves out."""
-        known = self._site.queries.summaries(action.transactions)
+        queries = self._site.queries
+        known = queries.summaries(action.transactions)
+        found = queries.timeline(*known) if len(known) == len(action.transactions) == 1 else None
+        # A form that is shown again must still name the attempt that its operator has looked up.
+        if found and is_new:
+            action = action.for_present_state(found)
+        step = found.step_named(action.step) if found else None
+        takes_result = action.name == "resolve" and action.is_for_pivot
+        schema = queries.result_schema(step) if step and takes_result else {}
         possible = [
             transaction
             for transaction in action.transactions
@@ -191,6 +253,10 @@ class ActionPages:
             omitted=omitted,
             known=known,
             possible=possible,
+            found=found,
+            left_out=[one for one in known.values() if action.leaves_out(one)],
+            expected=expected_in(schema),
+            skeleton=skeleton_of(schema) if schema else "",
             transactions_max=TRANSACTIONS_MAX,
             batch_flow=BATCH_FLOW,
         )
@@ -226,16 +292,23 @@ def _action_on(
         raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
     if fields.get("batch") and len(transactions) == 1 and name == "cancel":
         return ConsoleAction(name, transactions, is_for_batch=True)
+    attempt = _attempt_in(fields) if len(transactions) == 1 else 0
     if fields.get("pivot") and len(transactions) == 1 and name != "retry":
         served = () if name == "cancel" and fields.get("not_served") else None
-        action = ConsoleAction(name, transactions, step, served=served)
+        action = ConsoleAction(name, transactions, step, served=served, attempt=attempt)
         return action._replace(is_for_pivot=True, result=fields.get("result", ""))
     if name == "resolve" and not step:
         raise invalid_input("resolve: name the step")
-    step = step if name == "resolve" else ""
-    finding = _served(fields) if name == "retry" else None
-    is_unchecked = bool(fields.get("unchecked"))
-    return ConsoleAction(name, transactions, step, served=finding, is_unchecked=is_unchecked)
+    if name == "retry":
+        return ConsoleAction(name, transactions, step, served=_served(fields), attempt=attempt)
+    return ConsoleAction(name, transactions, step if name == "resolve" else "")
+
+
+def _attempt_in(fields: QueryParams) -> int:
+    text = fields.get("attempt", "0")
+    if not text.isdecimal() or len(text) > _ATTEMPT_DIGITS_MAX:
+        raise invalid_input("attempt: must be a whole number")
+    return int(text)
 
 
 def _served(fields: QueryParams) -> tuple[str, ...] | None:
@@ -246,6 +319,8 @@ def _served(fields: QueryParams) -> tuple[str, ...] | None:
     return () if fields.get("not_served") else None
 
 
-def _refuse_contradiction(action: ConsoleAction, fields: QueryParams) -> None:
+def _check_finding(action: ConsoleAction, fields: QueryParams) -> None:
+    if action.attempt and action.served != ():
+        raise invalid_input("Confirm first that the provider has no record of the call")
     if action.served and fields.get("not_served"):
         raise invalid_input("served: either name the served steps, or confirm that there are none")

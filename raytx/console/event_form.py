@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from pydantic import BaseModel, PydanticUserError, ValidationError
+from pydantic import ValidationError
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from raytx.admin.timeline.history import timeline
 from raytx.admin.transactions.repeated_events import describe_repeat, earlier_event
 from raytx.client.spelling import typo_in_event
 from raytx.console.pages import Site, operator_of
+from raytx.console.schemas import Schema, options_of, schema_of, skeleton_of
 from raytx.console.security import RequestRefused
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import (
@@ -34,7 +34,6 @@ from raytx.orchestrator.values.json_documents import read_document, read_model
 from raytx.orchestrator.values.redaction import is_secret_name, redact
 from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction
 
-Schema = Mapping[str, Any]
 # This prefix separates the model's fields from the form's own fields, such as `item`.
 PREFIX = "field."
 # The key of an error that belongs to no field.
@@ -46,8 +45,6 @@ _EXAMPLES = {
     "time": "10:00:00",
     "duration": "P3DT12H",
 }
-_EMPTY: dict[str, Any] = {"string": "", "integer": 0, "number": 0, "boolean": False}
-_SKELETON_LEVELS = 4
 _CONFLICTS = (ErrorCode.EVENT_CONFLICT, ErrorCode.TOO_LATE)
 
 
@@ -108,7 +105,7 @@ def _form(
     values = request.state.form if is_sent else {}
     stage = _stage_of(records, event, values.get("stage", "") if is_sent else None)
     wait = None if stage is None else records.stages[stage].wait
-    schema = _schema_of(event.body_model)
+    schema = schema_of(event.body_model)
     fields = _inputs(event, schema)
     status = 200
     errors = dict[str, str]()
@@ -129,7 +126,7 @@ def _form(
         request,
         "event.html",
         status,
-        found=timeline(site.queries.place.path, site.queries.app, stored.begun.transaction),
+        found=site.queries.timeline(stored.begun.transaction),
         event=event.name,
         stage=stage,
         wait=wait,
@@ -137,7 +134,7 @@ def _form(
         prefix=PREFIX,
         errors=errors,
         schema=schema,
-        skeleton=json.dumps(_skeleton(schema, schema, _SKELETON_LEVELS), indent=2),
+        skeleton=skeleton_of(schema),
     )
 
 
@@ -147,7 +144,7 @@ def fields_of(schema: Schema) -> list[Field] | None:
         return None
     required = schema.get("required", ())
     fields = [
-        _field(name, part, _options(part, schema), is_required=name in required)
+        _field(name, part, options_of(part, schema), is_required=name in required)
         for name, part in schema.get("properties", {}).items()
     ]
     return list(filter(None, fields)) if all(fields) else None
@@ -157,7 +154,7 @@ def _inputs(event: Event[Any], schema: Schema) -> list[Field] | None:
     """Return the inputs for an event of any type, or None if it must be entered as JSON."""
     if not issubclass(event.body_model, Box):
         return fields_of(schema)
-    options = _options(schema, schema)
+    options = options_of(schema, schema)
     if field := _field(event.name, {}, options, is_required=True):
         return [field._replace(is_body=True)]
     if len(options) > 1:
@@ -243,20 +240,6 @@ def _errors_by_field(error: ValidationError, fields: list[Field]) -> dict[str, s
     return errors
 
 
-def _schema_of(model: type[BaseModel]) -> Schema:
-    try:
-        return model.model_json_schema()
-    except PydanticUserError:
-        return {}
-
-
-def _options(part: Schema, schema: Schema) -> list[Schema]:
-    if "$ref" in part:
-        return [schema["$defs"][part["$ref"].rpartition("/")[2]]]
-    alternatives = part.get("anyOf") or part.get("oneOf") or ()
-    return [option for each in alternatives for option in _options(each, schema)] or [part]
-
-
 def _choices(option: Schema) -> dict[str, str]:
     if option.get("type") == "boolean" and "const" not in option:
         return {"true": "Yes", "false": "No"}
@@ -309,23 +292,3 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
         is_required=is_required and not is_nullable,
         has_default=not is_required,
     )
-
-
-def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
-    if "default" in part:
-        return part["default"]
-    option = _options(part, schema)[0]
-    if option.get("type") == "array":
-        items = option.get("items") if levels else None
-        return [_skeleton(items, schema, levels - 1)] if items else []
-    if option.get("type") == "object" or part is schema:
-        properties = option.get("properties", {}) if levels else {}
-        # Omit optional fields so that they keep their defaults. Include constants, because a
-        # constant may determine which model applies.
-        return {
-            name: _skeleton(member, schema, levels - 1)
-            for name, member in properties.items()
-            if name in option.get("required", ()) or "const" in member
-        }
-    values = [option["const"]] if "const" in option else option.get("enum")
-    return values[0] if values else _EMPTY.get(option.get("type", ""))

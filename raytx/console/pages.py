@@ -24,7 +24,7 @@ from raytx.admin.health.advice import incidents
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
-from raytx.admin.timeline.history import timeline, tracebacks_of, with_live_state
+from raytx.admin.timeline.history import finding_of, tracebacks_of, with_live_state
 from raytx.admin.timeline.wording import for_people, remark_on
 from raytx.admin.transactions.folding import order_of
 from raytx.admin.transactions.waits import awaited, describe_lock, lock_waiters, quoted
@@ -66,6 +66,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.labels import checked_labels
 from raytx.orchestrator.values.redaction import as_written, redact
 from raytx.orchestrator.values.shell_words import shell_word
+from raytx.orchestrator.wire.batches import batch_key
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.statuses import ActorStatus
 from raytx.web_safety.pages import templates_of
@@ -313,13 +314,15 @@ def _matching_transactions(site: Site, request: Request) -> Response:
 
 
 def transaction(site: Site, request: Request) -> Response:
-    found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
+    found = site.queries.timeline(request.path_params["transaction"])
     flow = site.queries.flow_of(found.saga, found.version) if found.flow else None
     logs = site.queries.place.path / "logs"
     failed = list(failed_attempts(logs, found.transaction, found.began_ms))
+    in_turns = [txn for turn in found.turns for txn in (turn.holder, *turn.behind)]
     return site.render(
         request,
         "transaction.html",
+        known=site.queries.summaries(in_turns) if in_turns else {},
         found=for_people(with_live_state(found, site.statuses)),
         event_names=list(flow.by_event) if flow else [],
         tracebacks=tracebacks_of(found, logs) if failed else [],
@@ -403,7 +406,10 @@ def operator_actions(site: Site, request: Request) -> Response:
     with open_log(site.queries.place) as log:
         found = log.acts(limit=LIMIT_MAX)
         pauses = log.pauses().paused
-    return site.render(request, "acts.html", found=found, shown=LIMIT_MAX, pauses=pauses)
+    known = site.queries.summaries([entry.act.transaction for entry in found])
+    return site.render(
+        request, "acts.html", found=found, known=known, shown=LIMIT_MAX, pauses=pauses
+    )
 
 
 ROUTES: dict[str, Callable[[Site, Request], Response]] = {
@@ -614,7 +620,7 @@ def _templates() -> Environment:
     )
     templates.filters.update(redact=redact, as_written=as_written, code_marked=code_marked)
     templates.filters.update(aborted_remedy=aborted_remedy_of, parked_remedy=parked_remedy_of)
-    templates.filters.update(remark=remark_on)
+    templates.filters.update(remark=remark_on, finding=finding_of)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted, order=order_of)
     return templates
 
@@ -632,6 +638,9 @@ def matches(log: LogReader, text: str) -> Matches:
         return Matches([], [])
     if exact := (is_id(text.lower()) and log.stored(text.lower())) or log.by_key(text):
         return Matches([exact.begun.transaction], [])
+    # The key of a batch has no transaction until `then` starts.
+    if batch := log.by_key(batch_key(text)):
+        return Matches([batch.begun.transaction], [])
     pages = {name: log.find(query) for name, query in _queries(log, text)}
     attempts = {one.transaction for page in pages.values() for one in page}
     # An order that was redriven is shown once, with its present outcome.

@@ -15,12 +15,19 @@ from raytx.console.site import build_site
 
 
 @contextmanager
-def console_buttons(place, app):
-    """Yield a function that follows a button of a transaction's page, and sends its form."""
+def attached_site(place, app):
     connection = ConsoleConnection(place)
     connection.start()
-    until(lambda: connection.status.state, ConnectionState.ATTACHED)
-    site = build_site(Queries(place, app), connection, Access())
+    try:
+        until(lambda: connection.status.state, ConnectionState.ATTACHED)
+        yield build_site(Queries(place, app), connection, Access())
+    finally:
+        connection.close()
+
+
+@contextmanager
+def console_buttons(place, app):
+    """Yield a function that follows a button of a transaction's page, and sends its form."""
 
     def press(transaction, button, **filled):
         shown = until(
@@ -37,9 +44,11 @@ def console_buttons(place, app):
         body = urlencode({"reason": "asked the bank", **fields})
         return browser.post("/acts", content=body, headers=headers)
 
-    with TestClient(site, base_url="http://127.0.0.1:8300") as browser:
+    with (
+        attached_site(place, app) as site,
+        TestClient(site, base_url="http://127.0.0.1:8300") as browser,
+    ):
         yield press
-    connection.close()
 
 
 def page_of(place, app, transaction):

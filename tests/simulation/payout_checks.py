@@ -8,6 +8,7 @@ import msgspec
 
 from raytx import Call
 from raytx.orchestrator.core.flows.progress import answers_of
+from raytx.orchestrator.core.policy.provider_keys import current_attempt
 from raytx.orchestrator.core.state.states import RunState
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
@@ -127,7 +128,18 @@ class PayoutChecks:
             if may_cancel and cluster.rng.between("gives up", 0, 1):
                 self._act(ActKind.CANCEL, txn, served=())
             else:
-                self._act(ActKind.RETRY, txn)
+                self._state_unserved(txn, step)
+
+    def _state_unserved(self, txn: Transaction, step: str) -> None:
+        """Ask for the call again. The operator may send the same statement once more, later."""
+        cluster = self._cluster
+        if (log := cluster.served_log()) is None:
+            return
+        acts = [one.act for one in log.acts.values() if one.act.transaction == txn.id]
+        state = partial(self._act, ActKind.RETRY, txn, step, attempt=current_attempt(acts, step))
+        state()
+        if cluster.rng.hits("statement twice", 0.5):
+            cluster.after(cluster.rng.between("again", 1, 3_000), None, state)
 
     def _attend(self, txn: Transaction) -> None:
         """Resolve a flow only for a cause that would have aborted it without its payout."""

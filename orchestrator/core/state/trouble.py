@@ -10,10 +10,6 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
-from raytx.orchestrator.core.policy.provider_keys import LOOKED_UP_CODES
-from raytx.orchestrator.core.state.states import RunState
-from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.records import StoredTransaction
 
 
@@ -85,13 +81,12 @@ class Trouble(msgspec.Struct, eq=False):
     def note_operator_retry(self, wall_ms: int) -> None:
         self.retried_ms = wall_ms
 
-    def note_lookup(self, wall_ms: int, steps: Iterable[StepProgress], run_state: RunState) -> None:
-        """An operator has retried this very transaction, and has thus asked its providers."""
-        names = [one.step.name for one in steps if one.parked and one.error_code in LOOKED_UP_CODES]
-        if run_state is RunState.PARKED and self.parked_by[0] == ErrorCode.KEY_FORGOTTEN:
-            names.append(self.blamed_step)
-        if names:
-            self.looked_up_ms = (self.looked_up_ms or {}) | dict.fromkeys(names, wall_ms)
+    def note_lookup(self, wall_ms: int, steps: Iterable[str]) -> None:
+        """An operator has stated that the providers have no record of these steps' calls."""
+        self.looked_up_ms = (self.looked_up_ms or {}) | dict.fromkeys(steps, wall_ms)
+
+    def is_looked_up(self, step: str) -> bool:
+        return step in (self.looked_up_ms or ())
 
     def restore_resolved_steps(self, stored: StoredTransaction) -> None:
         self.resolved_steps = {

@@ -233,19 +233,31 @@ def refusals(observed: Observed) -> Iterator[Advice]:
 def parked(observed: Observed) -> Iterator[Advice]:
     """Warn of parked work. With E_FAILOVER, such work makes the deployment unhealthy instead."""
     at_least = "at least " if observed.backlog.parked_more else ""
-    for service, code, message, count in _parked_by_cause(observed.backlog):
+    causes = list(_parked_by_cause(observed.backlog))
+    # An outage lists its consequences without their messages, so those need one count.
+    totals = Counter[tuple[object, ...]]()
+    for service, code, message, count in causes:
+        totals[_kind_of_parking(service, code, message)] += count
+    for service, code, message, count in causes:
         where = f" at {service}" if service else ""
         example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
         replays = is_replayed(message)
         remedy = _REPLAY_REMEDY if replays else parked_remedy_of(code)
         make_advice = problem if code == ErrorCode.FAILOVER else warning
+        total = totals[_kind_of_parking(service, code, message)]
         yield make_advice(
             f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
             f"`raytx list --parked` lists them; {remedy}",
-            brief=f"{at_least}{count} parked{where}"
+            brief=f"{at_least}{total} parked{where}"
             + (f" with {code}" if code == ErrorCode.FAILOVER else ""),
             depends_on=[] if replays else _causes_of_parking(code, service),
         )
+
+
+def _kind_of_parking(service: str, code: str, message: str) -> tuple[object, ...]:
+    """Return what the parked steps share that one incident would explain."""
+    causes = () if is_replayed(message) else tuple(_causes_of_parking(code, service))
+    return service, code == ErrorCode.FAILOVER, causes
 
 
 def _parked_by_cause(backlog: Backlog) -> Iterator[tuple[str, str, str, int]]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.transaction_log.batches import BatchChildren, is_readable_batch
+from raytx.orchestrator.transaction_log.batches import BatchChildren
+from raytx.orchestrator.transaction_log.logged_batch import is_readable_batch
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.batches import BATCH_FLOW, batch_key
@@ -16,6 +16,18 @@ from raytx.orchestrator.wire.records import StoredTransaction
 
 # How many keys of parked children, of other open ones and of aborted ones are listed.
 KEYS_SHOWN_MAX: Final = 10
+
+
+class Sample(NamedTuple):
+    """The first keys of a batch's parked, open or aborted children, and the number of those."""
+
+    kind: str
+    keys: list[str]
+    total: int
+
+    @property
+    def more(self) -> int:
+        return self.total - len(self.keys)
 
 
 class BatchView(msgspec.Struct, frozen=True):
@@ -50,9 +62,14 @@ class BatchView(msgspec.Struct, frozen=True):
             return "the batch was cancelled, and starts nothing more"
         return f"then {self.then}" if self.then else ""
 
-    def samples(self) -> Iterator[tuple[str, list[str]]]:
-        kinds = {"parked": self.parked_keys, "open": self.open_keys, "aborted": self.aborted_keys}
-        return ((kind, keys) for kind, keys in kinds.items() if keys)
+    def samples(self) -> list[Sample]:
+        running = self.open - self.parked - self.unstarted
+        kinds = [
+            Sample("parked", self.parked_keys, self.parked),
+            Sample("open", self.open_keys, running),
+            Sample("aborted", self.aborted_keys, self.ended - self.committed),
+        ]
+        return [sample for sample in kinds if sample.keys]
 
 
 def batches_of(log: LogReader, stored: StoredTransaction) -> list[BatchView]:

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from raytx.admin.timeline.steps import StepView
+from raytx.admin.transactions.unanswered_calls import command_if_served
 from raytx.orchestrator.core.policy.pivots import Protection, protection_of
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
-from raytx.orchestrator.values.shell_words import shell_word
 from raytx.orchestrator.wire.records import StepAnswer, StoredTransaction
 
 
@@ -34,7 +34,7 @@ def unanswered_pivot(stored: StoredTransaction, steps: Sequence[StepView]) -> st
 
 
 def advice_on_pivot(stored: StoredTransaction, protection: Protection | None) -> list[str]:
-    """Advise on a parked flow. `raytx reconcile` and `history` cover their own codes."""
+    """Advise on a parked flow. `raytx reconcile` and `UnansweredCall` cover their own codes."""
     codes = {parked.code for parked in stored.parked}
     if protection is None or not codes - {ErrorCode.FAILOVER, ErrorCode.KEY_FORGOTTEN}:
         return []
@@ -44,7 +44,8 @@ def advice_on_pivot(stored: StoredTransaction, protection: Protection | None) ->
         f"step {step} has no answer. If its retries do not get one, look it up at its provider: "
         f"its call.reference is {stored.begun.identity}-{step}\n"
         f"  if the call has taken effect: {command_if_served(transaction, step)}\n"
-        f"  if it has not: pause its service, look again, then {command_if_unserved(transaction)}"
+        f"  if it has not: pause its service, look again, then "
+        f"`raytx cancel {transaction} --not-served`"
     )
     if protection.is_served:
         advice = (
@@ -52,11 +53,3 @@ def advice_on_pivot(stored: StoredTransaction, protection: Protection | None) ->
             f"`raytx resolve {transaction} --reason TEXT` aborts it without undoing its other steps"
         )
     return [advice]
-
-
-def command_if_served(transaction: str, step: str) -> str:
-    return f"`raytx resolve {transaction} {shell_word(step)} --result JSON --reason served`"
-
-
-def command_if_unserved(transaction: str) -> str:
-    return f"`raytx cancel {transaction} --not-served`"

@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from raytx.orchestrator.transaction_log.batches import find_batch, is_readable_batch
+from raytx.orchestrator.transaction_log.batches import find_batch
+from raytx.orchestrator.transaction_log.logged_batch import is_readable_batch
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.batches import BATCH_FLOW

@@ -83,10 +83,14 @@ class Descendants(msgspec.Struct, frozen=True):
     def is_settled(self) -> bool:
         return not (self.open or self.aborted or self.continues_at)
 
+    @property
+    def has_batch(self) -> bool:
+        return any(one.saga == BATCH_FLOW for one in self.listed)
+
     def describe(self) -> str:
         counts = f"{self.open:,} open, {self.parked:,} parked, {self.aborted:,} aborted"
         first = "the first " if self.continues_at else ""
-        if any(one.saga == BATCH_FLOW for one in self.listed):
+        if self.has_batch:
             counts += "; a batch counts as one, whatever its children do"
         return f"{first}{plural(self.count, 'descendant')}: {counts}"
 

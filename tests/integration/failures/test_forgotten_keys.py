@@ -7,8 +7,10 @@ import shlex
 import shutil
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -35,7 +37,6 @@ from raytx import (
 )
 from raytx.actors.runtime.providers.key_ages import _RunningClock
 from raytx.cli.main import cli
-from raytx.console.queries import Filters, Queries
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 
@@ -363,8 +364,10 @@ def test_the_advice_moves_on_to_the_next_step_whose_key_is_forgotten(shop):
     until(lambda: len(wallet.answers), 2)
     shop.pass_hours(7, is_down=True)
     first = until(to_look_up)
-    shop.run("raytx retry o1")
+    shop.run("raytx retry o1 --not-served")
     until(lambda: to_look_up() - first)
+    # The same command says nothing about a step that its operator has not seen.
+    assert '"refused"' in shop.run("raytx retry o1 --not-served --json")
     assert wallet.effects == ["prepare"]
 
 
@@ -380,19 +383,41 @@ def test_the_answer_to_an_inquiry_repeats_no_commit(shop, monkeypatch):
     assert wallet.effects.count("commit") == 1
 
 
-def test_only_a_retry_that_names_the_step_counts_as_an_answer(shop, monkeypatch):
+def test_only_a_statement_that_names_the_call_counts_as_an_answer(shop, monkeypatch):
     shop.fail(Sale(failing="perform", has_effect=False))
     shop.pass_hours(7)
     until(shop.parked, [FORGOTTEN])
-    console = Queries(place_at(shop.data), "")
-    assert console.matching("retry", Filters(parked="yes"), 10) == []
-    assert len(console.matching("retry", Filters(code=FORGOTTEN), 10)) == 1
     monkeypatch.setattr("raytx.cli.operate.is_confirmed", lambda _: True)
-    assert '"refused"' in shop.run("raytx retry --parked --json")
+    for options in (
+        "o1",
+        "--key o1",
+        f"--code {FORGOTTEN}",
+        "--parked",
+        "--parked --not-served",
+        "o1 --served bonus",
+        "o1 --not-served --attempt 2",
+        "o1 --not-served --step pay",
+    ):
+        assert '"refused"' in shop.run(f"raytx retry {options} --json")
+    assert re.search(r"call\.reference is \w+-bonus", shop.run("raytx retry o1"))
     assert wallet.effects.count("perform") == 0
-    shop.run(f"raytx retry --code {FORGOTTEN}")
+    shop.run(f"raytx retry --code {FORGOTTEN} --not-served")
     shop.wait_until_ended()
     assert wallet.effects.count("perform") == 1
+    assert "bonus attempt 1 not served" in shop.run("raytx acts")
+
+
+def test_a_statement_is_no_answer_about_a_loss(shop):
+    shop.fail(Sale(failing="commit", has_effect=False), flow=buy_and_thank)
+    shop.pass_hours(7)
+    until(shop.parked, ["BOUNCED", FORGOTTEN])
+    shop.restore(after_hours=0)
+    until(shop.parked, ["E_FAILOVER", FORGOTTEN])
+    shop.run("raytx retry o1 --not-served")
+    until(shop.parked, ["E_FAILOVER"])
+    assert wallet.effects.count("commit") == 1
+    assert not shop.has_running_calls()
+    assert shop.parked() == ["E_FAILOVER"]
 
 
 @pytest.mark.parametrize("selection", ["--service mail", "--code BOUNCED"])
@@ -454,9 +479,10 @@ def test_an_ask_is_not_repeated_under_a_forgotten_key_either(shop, kind, has_eff
         "raytx retry --parked --yes",
         "raytx retry --code E_FAILOVER --yes",
         "raytx retry --flow buy --yes",
+        "raytx retry o1",
     ],
 )
-def test_only_a_retry_that_names_the_order_is_an_answer_after_a_move(shop, monkeypatch, command):
+def test_only_a_statement_about_the_order_is_an_answer_after_a_move(shop, monkeypatch, command):
     monkeypatch.setattr("raytx.cli.operate.is_confirmed", lambda _: True)
     monkeypatch.setattr("raytx.cli.reconcile.is_confirmed", lambda _: True)
     shop.fail(Sale(failing="perform"))
@@ -468,7 +494,8 @@ def test_only_a_retry_that_names_the_order_is_an_answer_after_a_move(shop, monke
 
 
 @pytest.mark.parametrize(
-    ("command", "hours"), [("raytx retry o1", 7), ("raytx reconcile --nothing-lost --yes", 1)]
+    ("command", "hours"),
+    [("raytx retry o1 --not-served", 7), ("raytx reconcile --nothing-lost --yes", 1)],
 )
 def test_a_step_goes_on_after_a_move_if_it_is_looked_up_or_its_key_lasts(shop, command, hours):
     shop.fail(Sale(failing="perform", has_effect=False))
@@ -680,11 +707,16 @@ def test_without_keys_only_a_call_that_never_left_is_repeated(shop, monkeypatch,
     shop.pass_hours(0, is_down=True)
     until(shop.parked, [FORGOTTEN])
     assert wallet.reached.count(kind) == 1
-    # Each retry by an operator permits one more call.
-    shop.run("raytx retry o1")
-    until(lambda: wallet.reached.count(kind), 2)
-    until(shop.parked, [FORGOTTEN])
-    assert wallet.reached.count(kind) == 2
+    # Each statement permits one more call, however often it is sent.
+    for calls, statement in enumerate(["", "--attempt 2"], start=2):
+        with ThreadPoolExecutor() as pool:
+            retry = partial(Operator(shop.client).retry, who="ann", served=[], attempt=calls - 1)
+            list(pool.map(retry, [["o1"]] * 4))
+        until(lambda: wallet.reached.count(kind), calls)
+        until(lambda: not shop.has_running_calls())
+        shop.pass_hours(0, is_down=True)
+        assert '"refused"' in shop.run(f"raytx retry o1 --not-served {statement} --json")
+        assert (shop.parked(), wallet.reached.count(kind)) == ([FORGOTTEN], calls)
 
 
 def test_the_status_says_that_the_provider_replays_an_error(shop):

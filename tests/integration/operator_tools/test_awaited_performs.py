@@ -121,7 +121,7 @@ def test_a_provider_without_keys_is_called_again_only_on_request(office, monkeyp
     office.restart()
     assert "--result JSON" in office.run("raytx show p")
     assert office.bank.payouts() == 0
-    office.run("raytx retry p")
+    office.run("raytx retry p --not-served")
     assert office.outcome().committed
 
 
@@ -226,9 +226,9 @@ def press(office):
 
 def test_the_console_takes_a_result(office, press):
     transaction = office.submit(trouble="garbled")
-    assert press(transaction, "Enter the result", result="{").is_client_error
-    assert "does not fit" in press(transaction, "Enter the result", result="7").text
-    press(transaction, "Enter the result", result=FOUND)
+    assert press(transaction, "Record the result", result="{").is_client_error
+    assert "does not fit" in press(transaction, "Record the result", result="7").text
+    press(transaction, "Record the result", result=FOUND)
     assert office.outcome().committed
     assert "step pay was given a result by hand, by console" in office.run("raytx show p")
 
@@ -242,7 +242,7 @@ def test_the_console_cancels_an_unserved_call(office, press):
 
 def test_the_console_resolves_a_parked_flow(office, press):
     transaction = office.parked("closed")
-    press(transaction, "Resolve")
+    press(transaction, "Abort without undoing")
     assert not office.outcome().committed
     office.check_books()
     page = page_of(office.client.deployment.place, APP, transaction)

@@ -23,7 +23,11 @@ def an_order(n: int) -> OrderId:
     return OrderId(id=f"o{n}")
 
 
-@Flow.define(services=[store, cards, mail], example=a_purchase)
+@Flow.define(
+    services=[store, cards, mail],
+    example=a_purchase,
+    labels=lambda purchase: {"customer": purchase.email},
+)
 async def place(tx: Tx, purchase: Purchase) -> None:
     cents = await tx.step(store.query_price, purchase.sku)
     payment = await tx.step(cards.prepare_hold, purchase.card, cents)

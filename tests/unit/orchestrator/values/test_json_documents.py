@@ -13,7 +13,7 @@ from raytx.orchestrator.values import json_documents
         (b"{} []", r"there is extra text after the document: '\['"),
         (b'{"a": 1, "a": 2}', 'an object has "a" twice'),
         (b'{"a": [NaN]}', "a.0: NaN is not a JSON number"),
-        (b'{"a": ', "the file is cut off"),
+        (b'{"a": ', "its end is missing"),
     ],
 )
 def test_text_that_is_not_exactly_one_document_is_refused(text: bytes, problem: str) -> None:

@@ -1,0 +1,92 @@
+"""Turns an operator's `--not-served` into statements about single calls, or refuses the action.
+
+`core/policy/provider_keys.py` has the rule. The log checks each statement again as it stores it.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from raytx.admin.transactions.unanswered_calls import UnansweredCall, unanswered_calls
+from raytx.orchestrator.core.policy.provider_keys import LOOKED_UP_CODES, current_attempt
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act, StoredTransaction
+
+_LOADED_AT_ONCE: Final = 64
+
+
+class Statement(NamedTuple):
+    """The provider has no record of this attempt. An empty step stands for all parked calls."""
+
+    step: str
+    attempt: int
+
+
+class Refusal(NamedTuple):
+    code: ErrorCode
+    message: str
+
+
+def is_meant(selection: TransactionQuery | list[str]) -> bool:
+    """Whether a selection is narrow enough for `--not-served` to be about its parked calls."""
+    if not isinstance(selection, TransactionQuery):
+        return True
+    return bool(selection.key) or selection.code == ErrorCode.KEY_FORGOTTEN
+
+
+def statements_for(
+    log: LogReader, kind: ActKind, transactions: Sequence[str], given: Statement | None
+) -> dict[str, list[Statement] | Refusal]:
+    """Judge a retry or cancel of each transaction. For those left out, it is an ordinary action."""
+    # Without the name of a step, a statement concerns only the calls that are parked.
+    wanted = transactions if given and given.step else _with_parked_calls(log, transactions)
+    found: dict[str, list[Statement] | Refusal] = {}
+    for first in range(0, len(wanted), _LOADED_AT_ONCE):
+        for stored in log.load([], wanted[first : first + _LOADED_AT_ONCE]):
+            transaction = stored.begun.transaction
+            if verdict := _judge(kind, stored, log.all_acts(transaction), given):
+                found[transaction] = verdict
+    return found
+
+
+def _with_parked_calls(log: LogReader, transactions: Sequence[str]) -> list[str]:
+    parked = (one.transaction for one in log.summaries(transactions).values() if one.parked)
+    return [
+        summary.transaction
+        for summary in filter(None, map(log.lookup, parked))
+        if any(step.code in LOOKED_UP_CODES for step in summary.parked_steps)
+    ]
+
+
+def _judge(
+    kind: ActKind, stored: StoredTransaction, acts: Sequence[Act], given: Statement | None
+) -> list[Statement] | Refusal:
+    calls = unanswered_calls(stored, acts)
+    awaits_loss = any(parked.code == ErrorCode.FAILOVER for parked in stored.parked)
+    if given is None:
+        is_refused = kind is ActKind.RETRY and calls and not awaits_loss
+        return (
+            _refusal("a retry could repeat a call that has taken effect", calls)
+            if is_refused
+            else []
+        )
+    if not (calls or given.step):
+        is_for_steps = kind is ActKind.RETRY and stored.decided is not None
+        return [Statement("", current_attempt(acts))] if is_for_steps else []
+    if kind is ActKind.CANCEL and not any(call.is_awaited for call in calls) and not given.step:
+        return []
+    if given.attempt != current_attempt(acts, given.step):
+        return _refusal("raytx may have made a call since the one that you looked up", calls)
+    if given.step and kind is ActKind.CANCEL:
+        return [given]
+    named = [Statement(one.step, one.attempt) for one in calls if given.step in ("", one.step)]
+    return named or _refusal(f"step {given.step!r} is not parked with E_KEY_FORGOTTEN", calls)
+
+
+def _refusal(problem: str, calls: Iterable[UnansweredCall]) -> Refusal:
+    advice = [call.advice for call in calls]
+    if not advice:
+        return Refusal(ErrorCode.TOO_LATE, f"{problem}: `raytx show` has the present state")
+    return Refusal(ErrorCode.KEY_FORGOTTEN, "\n".join([problem, *advice]))

@@ -1,0 +1,207 @@
+"""A marketplace whose providers have no idempotency keys, so that every call takes effect.
+
+Their books, and the troubles that are switched on, are files. The app therefore also runs on Ray.
+"""
+
+from datetime import timedelta
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from raytx import (
+    Abort,
+    App,
+    BatchResult,
+    Call,
+    Event,
+    Flow,
+    Refused,
+    SerializableService,
+    Service,
+    State,
+    Turns,
+    Tx,
+)
+
+
+class Sale(BaseModel):
+    folder: str
+    seller: str
+    # The call whose answer is lost while the trouble "losing" is on.
+    loses: str = ""
+    # What the flow does after its payout.
+    then: str = ""
+
+
+class Paid(BaseModel):
+    transfer: str
+    cents: int
+    note: str | None = None
+
+
+class Books:
+    def __init__(self, folder):
+        self.folder = Path(folder)
+
+    def has(self, trouble):
+        return (self.folder / f"{trouble}.on").exists()
+
+    def switch(self, trouble, *, on):
+        switch = self.folder / f"{trouble}.on"
+        if on:
+            switch.touch()
+        else:
+            switch.unlink(missing_ok=True)
+
+    def count(self, seller, call):
+        return len(self._lines(seller, call))
+
+    def calls(self, seller, call):
+        return len(self._lines(seller, f"{call}-calls"))
+
+    def undo(self, seller, call):
+        self._write(seller, call, self._lines(seller, call)[1:])
+
+    def serve(self, sale, call):
+        """Carry a call out, unless "dropping" is on and it is the first that loses its answer."""
+        is_lost = sale.loses == call and self.has("losing")
+        if not (is_lost and self.has("dropping") and not self.calls(sale.seller, call)):
+            self._write(sale.seller, call, [*self._lines(sale.seller, call), "served"])
+        self._write(sale.seller, f"{call}-calls", ["called"] * (self.calls(sale.seller, call) + 1))
+        if is_lost:
+            raise ValueError("504 Gateway Timeout")
+
+    def _lines(self, seller, name):
+        file = self.folder / f"{seller}.{name}"
+        return file.read_text().split() if file.exists() else []
+
+    def _write(self, seller, name, lines):
+        draft = self.folder / f"{seller}.{name}.draft"
+        draft.write_text(" ".join(lines))
+        draft.replace(self.folder / f"{seller}.{name}")
+
+
+class Cards(Service):
+    name = "cards"
+    keys_kept_ms = 0
+
+    def prepare_hold(self, call: Call, sale: Sale) -> None:
+        Books(sale.folder).serve(sale, "hold")
+
+    def commit_hold(self, call: Call, sale: Sale, result: None) -> None:
+        Books(sale.folder).serve(sale, "capture")
+
+    def rollback_hold(self, call: Call, sale: Sale, result: None) -> None:
+        Books(sale.folder).undo(sale.seller, "hold")
+
+    def prepare_fee(self, call: Call, sale: Sale) -> None:
+        if sale.then == "outage" and Books(sale.folder).has("broken"):
+            raise ConnectionRefusedError
+        Books(sale.folder).serve(sale, "fee")
+
+    commit_fee = None
+
+    def rollback_fee(self, call: Call, sale: Sale, result: None) -> None:
+        Books(sale.folder).undo(sale.seller, "fee")
+
+    def prepare_slot(self, call: Call, sale: Sale) -> str:
+        Books(sale.folder).serve(sale, "slot")
+        return "the provider's id"
+
+    commit_slot = None
+
+    def rollback_slot(self, call: Call, sale: Sale, result: str) -> None:
+        Books(sale.folder).undo(sale.seller, "slot")
+
+
+class Bank(Service):
+    name = "bank"
+    keys_kept_ms = 0
+
+    def perform_pay(self, call: Call, sale: Sale) -> Paid:
+        Books(sale.folder).serve(sale, "pay")
+        return Paid(transfer="t1", cents=900)
+
+    def perform_bonus(self, call: Call, sale: Sale) -> None:
+        Books(sale.folder).serve(sale, "bonus")
+
+
+class Mail(Service):
+    name = "mail"
+    keys_kept_ms = float("inf")
+
+    def perform_thank(self, call: Call, sale: Sale) -> Refused | None:
+        is_bounced = sale.then == "bounce" and Books(sale.folder).has("broken")
+        return Refused("BOUNCED") if is_bounced else None
+
+
+class Ledger(SerializableService):
+    name = "ledger"
+
+    def transact_book(self, state: State, sale: Sale) -> None:
+        if sale.then == "error" and Books(sale.folder).has("broken"):
+            raise ValueError("the ledger has a bug")
+        state[sale.seller] = 900
+
+
+cards = Cards()
+bank = Bank()
+mail = Mail()
+ledger = Ledger()
+turns = Turns()
+approved = Event("approved", Paid)
+
+
+@Flow.define(services=[cards, bank, mail, ledger], events=[approved])
+async def sell(tx: Tx, sale: Sale) -> Paid:
+    books = Books(sale.folder)
+    if sale.then == "approval first":
+        await tx.wait(approved)
+    await tx.step(cards.prepare_hold, sale)
+    await tx.step(cards.prepare_slot, sale)
+    paid = await tx.step(bank.perform_pay, sale)
+    if sale.then == "bug" and books.has("broken"):
+        raise ValueError("the flow has a bug")
+    if sale.then == "timeout":
+        await tx.wait(approved, timeout=timedelta(milliseconds=1))
+    if sale.then == "outage":
+        await tx.step(cards.prepare_fee, sale, timeout=timedelta(milliseconds=300))
+    else:
+        await tx.step(cards.prepare_fee, sale)
+    await tx.step(ledger.transact_book, sale)
+    tx.after_commit(bank.perform_bonus, sale)
+    tx.after_commit(mail.perform_thank, sale)
+    return paid
+
+
+class Run(BaseModel):
+    folder: str
+    parked: int = 0
+    aborted: int = 0
+
+
+@Flow.define(services=[mail, turns], events=[approved])
+async def settle(tx: Tx, sale: Sale) -> None:
+    if sale.then == "abort":
+        raise Abort("NO")
+    if sale.then == "turn":
+        await turns.take(tx, "account/7")
+        await tx.wait(approved)
+    tx.after_commit(mail.perform_thank, sale)
+
+
+@Flow.define(services=[])
+async def report(tx: Tx, result: BatchResult) -> None: ...
+
+
+@Flow.define(services=[])
+async def settle_all(tx: Tx, run: Run) -> None:
+    kinds = ["bounce"] * run.parked + ["abort"] * run.aborted
+    sales = {
+        f"settle/{number}": Sale(folder=run.folder, seller=f"s{number}", then=kind)
+        for number, kind in enumerate(kinds)
+    }
+    tx.start_all(settle, sales, key="march", then=report)
+
+
+app = App(flows=[sell, settle, settle_all, report])
