@@ -3,6 +3,7 @@
 Their books, and the troubles that are switched on, are files. The app therefore also runs on Ray.
 """
 
+import asyncio
 from datetime import timedelta
 from pathlib import Path
 
@@ -95,8 +96,6 @@ class Cards(Service):
         Books(sale.folder).undo(sale.seller, "hold")
 
     def prepare_fee(self, call: Call, sale: Sale) -> None:
-        if sale.then == "outage" and Books(sale.folder).has("broken"):
-            raise ConnectionRefusedError
         Books(sale.folder).serve(sale, "fee")
 
     commit_fee = None
@@ -129,6 +128,10 @@ class Bank(Service):
 class Mail(Service):
     name = "mail"
     keys_kept_ms = float("inf")
+
+    async def query_address(self, call: Call, sale: Sale) -> None:
+        while Books(sale.folder).has("broken"):
+            await asyncio.sleep(0.02)
 
     def perform_thank(self, call: Call, sale: Sale) -> Refused | None:
         is_bounced = sale.then == "bounce" and Books(sale.folder).has("broken")
@@ -165,9 +168,8 @@ async def sell(tx: Tx, sale: Sale) -> Paid:
     if sale.then == "timeout":
         await tx.wait(approved, timeout=timedelta(milliseconds=1))
     if sale.then == "outage":
-        await tx.step(cards.prepare_fee, sale, timeout=timedelta(milliseconds=300))
-    else:
-        await tx.step(cards.prepare_fee, sale)
+        await tx.step(mail.query_address, sale, timeout=timedelta(milliseconds=300))
+    await tx.step(cards.prepare_fee, sale)
     await tx.step(ledger.transact_book, sale)
     tx.after_commit(bank.perform_bonus, sale)
     tx.after_commit(mail.perform_thank, sale)

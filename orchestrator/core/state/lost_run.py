@@ -57,10 +57,10 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
         if self.is_in_doubt:
             self.earlier_steps = frozenset(steps)
 
-    def called_ms(self, pivot: str, *, is_looked_up: bool) -> int:
-        """Return how early the lost run may have called a pivot; 0 if an operator rules it out."""
-        is_unchecked = self.is_in_doubt and not (self.served or is_looked_up)
-        return self.earliest_call_ms if is_unchecked or pivot in self.served else 0
+    def called_ms(self, step: str, lost_since_ms: int) -> int:
+        """Return how early the lost run may have made a step's call; 0 if it was not served."""
+        may_be_served = step in self.served if self.served else self.is_in_doubt
+        return (self.earliest_call_ms or lost_since_ms) if may_be_served else 0
 
     def evidence(self, run_state: RunState) -> Evidence:
         if not self.is_in_doubt:

@@ -24,6 +24,8 @@ class Remedy(StrEnum):
     ENTER_RESULT = "enter_result"
     # A prepare of a flow that cannot abort any more.
     UNDO_AND_REPEAT = "undo_and_repeat"
+    # A prepare that was served before a restore or failover, so that a cancel could void a payment.
+    ABORT_AS_IT_IS = "abort_as_it_is"
     # A prepare whose rollback needs its answer.
     CANCEL_AND_UNDO = "cancel_and_undo"
     CANCEL = "cancel"
@@ -75,6 +77,11 @@ class UnansweredCall(msgspec.Struct, frozen=True):
                 if_not += f", or {self.statement('cancel')}" if self.may_cancel else ""
             case Remedy.UNDO_AND_REPEAT:
                 if_done = f"undo it at the provider, then {if_not}"
+            case Remedy.ABORT_AS_IT_IS:
+                if_done = (
+                    f"`raytx resolve {self.transaction} --reason served`, which undoes nothing, "
+                    "then fulfil or refund the order by hand"
+                )
             case Remedy.CANCEL_AND_UNDO:
                 if_done = f"{cancel}, then undo it by hand, and look here again"
             case Remedy.CANCEL:
@@ -103,6 +110,7 @@ def command_if_served(transaction: str, step: str) -> str:
 def _call_of(stored: StoredTransaction, parked: Parked, acts: Sequence[Act]) -> UnansweredCall:
     step = parked.step or parked.failed_step
     protection = protection_of(stored.flow.stages) if stored.flow else None
+    is_open = stored.decided is None and not stored.served
     return UnansweredCall(
         transaction=stored.begun.transaction,
         step=step,
@@ -110,7 +118,7 @@ def _call_of(stored: StoredTransaction, parked: Parked, acts: Sequence[Act]) -> 
         reference="" if is_about_ask(parked.message) else f"{stored.begun.identity}-{step}",
         attempt=current_attempt(acts, step),
         remedy=_remedy_for(stored, parked),
-        may_cancel=stored.decided is None and (protection is None or protection.step == step),
+        may_cancel=is_open and (protection is None or protection.step == step),
     )
 
 
@@ -120,6 +128,8 @@ def _remedy_for(stored: StoredTransaction, parked: Parked) -> Remedy:
         return Remedy.UNDO_AND_RESOLVE if needs_result(parked.message) else Remedy.RESOLVE
     if any(stage.pivot == parked.failed_step for stage in stages):
         return Remedy.ENTER_RESULT
+    if stored.served or (stored.checked_loss_ms and stored.served is None):
+        return Remedy.ABORT_AS_IT_IS
     if protection_of(stages):
         return Remedy.UNDO_AND_REPEAT
     if is_about_ask(parked.message) or needs_result(parked.message):
