@@ -74,7 +74,11 @@ class UnansweredCall(msgspec.Struct, frozen=True):
             case Remedy.ENTER_RESULT:
                 enter = command_if_served(self.transaction, self.step)
                 if_done = f"{enter}, with what its handler would return"
-                if_not += f", or {self.statement('cancel')}" if self.may_cancel else ""
+                if_not += (
+                    f"\n  or, to abort instead: {self.statement('cancel')}"
+                    if self.may_cancel
+                    else ""
+                )
             case Remedy.UNDO_AND_REPEAT:
                 if_done = f"undo it at the provider, then {if_not}"
             case Remedy.ABORT_AS_IT_IS:

@@ -50,8 +50,10 @@ def test_a_parked_step_gets_the_same_advice_everywhere(directory, code) -> None:
     remedy = parked_remedy_of(code)
     (advice,) = advise(Observed(actors=[], backlog=Backlog(parked={("mail", code): 1})))
     page = text_of(directory, CODES.index(code))
-    for text in (advice.do, page, MANUAL.read_text()):
+    for text in (advice.do, MANUAL.read_text()):
         assert remedy[1:] in text
+    # Instead of pointing to `raytx show`, the page has the call itself.
+    assert ("-notify" if code == "E_KEY_FORGOTTEN" else remedy[1:]) in page
     assert not SECOND_SUBMIT.search(page)
 
 

@@ -37,7 +37,7 @@ def test_the_form_passes_on_the_operators_finding(tmp_path, fields, sent) -> Non
 
 
 @pytest.mark.parametrize("selection", ["matching=yes&parked=yes", "id={txn}"])
-def test_a_retry_of_all_matches_says_nothing_about_the_providers(tmp_path, selection) -> None:
+def test_an_answer_about_a_loss_says_nothing_about_forgotten_keys(tmp_path, selection) -> None:
     directory = DataDirectory(tmp_path / "data")
     txn = transaction_id(0)
     write_log(
@@ -49,6 +49,6 @@ def test_a_retry_of_all_matches_says_nothing_about_the_providers(tmp_path, selec
     browser = site.browser()
     page = browser.get(f"/acts/new?act=retry&{selection.format(txn=txn)}").text
     form = dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page))
-    browser.post("/acts", data=form | {"reason": "all of them"})
+    browser.post("/acts", data=form | {"reason": "all of them", "not_served": "yes"})
     ((_, arguments),) = site.link.requested
-    assert arguments.get("looked_up", True) is selection.startswith("id")
+    assert (arguments["served"], arguments["looked_up"]) == ((), False)

@@ -115,7 +115,7 @@ def test_the_cancel_of_unstarted_children_is_counted_and_recorded(page, market):
 
 def test_the_cancel_of_a_batch_has_one_true_description(page, market):
     search_batch(page, market, parked=2)
-    click(page, "Cancel…")
+    click(page, "Cancel the batch…")
     expect(page.locator("main")).to_contain_text("nothing is rolled back")
     expect(page.locator("main")).not_to_contain_text("rolls back")
     confirm(page, "Cancel")

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from raytx.admin.health import order_rules
 from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.advice import Severity
 from raytx.admin.health.deployment_rules import RESTARTS_MAX
@@ -518,3 +519,9 @@ def test_parked_steps_are_counted_by_their_cause() -> None:
     found = told(backlog=Backlog(parked={pair: 15}, parked_variants={pair: messages}))
     replays = {what.split()[0]: "replays a stored error" in do for _, what, do in found}
     assert replays == {"3": True, "4": False, "8": False}
+
+
+def test_an_outage_counts_the_steps_that_it_has_parked_at_a_service_once() -> None:
+    parked = {("cards", "E_SERVICE_ERROR"): 27, ("cards", "E_SERVICE_UNAVAILABLE"): 13}
+    found = order_rules.parked(Observed(actors=[], backlog=Backlog(parked=parked)))
+    assert {advice.brief for advice in found} == {"40 parked at cards"}
