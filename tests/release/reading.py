@@ -82,8 +82,16 @@ def corrected(found: dict) -> dict:
                 shown["ended_ms"],
             ):
                 step.update(prepared_ms=0, finished_ms=0)
-            if (step["service"], step["state"], step["result"]) == ("collector", "ROLLED_BACK", None):
-                asked, undone = (one for one in shown["events"] if one["source"] == "collector" and one["step"] == step["step"])
+            if (step["service"], step["state"], step["result"]) == (
+                "collector",
+                "ROLLED_BACK",
+                None,
+            ):
+                asked, undone = (
+                    one
+                    for one in shown["events"]
+                    if one["source"] == "collector" and one["step"] == step["step"]
+                )
                 asked["what"] = "charge: ASKED"
                 undone["what"] = "charge: ROLLED_BACK (without a result)"
         if shown["start_ms"]:
@@ -137,6 +145,7 @@ def folder(name: str) -> Path:
                 "cafeteria": 24,
                 "bakery": 26,
                 "dairy": 28,
+                "caterer": 30,
             }
         ).items()
     }

@@ -9,7 +9,7 @@ from raytx import Event, Service, State
 from raytx.orchestrator.core.policy.lost_requests import HOLDS_WAITS_MS, has_other_keys
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.restores import MARKS_SINCE_MS
-from raytx.orchestrator.transaction_log import wake_queues
+from raytx.orchestrator.transaction_log import store, wake_queues
 from raytx.orchestrator.transaction_log.lost_orders import LostOrders
 from raytx.orchestrator.wire.identities import former_identity, order_mark
 from raytx.orchestrator.wire.log_messages import LostOrdersRequest
@@ -106,6 +106,22 @@ def test_a_later_loss_holds_sales_again() -> None:
     held(bench=bench)
     assert not act_on_loss(bench, ActKind.RESUME_SALES, loss_ms=seen_ms)
     assert bench.said(bench.submit("new")) == ("REJECTED", "E_SALES_HELD")
+
+
+@pytest.mark.parametrize("has_run_since", [True, False])
+def test_an_upgrade_holds_sales_only_if_the_former_release_has_not_run_since_the_loss(
+    monkeypatch, has_run_since
+) -> None:
+    with monkeypatch.context() as former_release:
+        former_release.setattr(store, "missing_times", lambda *_, **__: ())
+        bench = bench_of(pay, external=PROVIDER)
+        bench.log.start_from_backup(bench.now_ms - 1, bench.now_ms)
+        bench.log.losses = (Loss(bench.now_ms, bench.now_ms - 1, 0, 0, is_counted=False),)
+        if has_run_since:
+            bench.restart()
+    for _ in range(2):
+        bench.restart()
+        assert bench.core.repeats.holds_sales is not has_run_since
 
 
 def test_an_app_without_providers_holds_nothing() -> None:
