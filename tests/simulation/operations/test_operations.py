@@ -144,10 +144,10 @@ def test_a_bug_after_a_restore_is_found(owner, name, wrong, sign) -> None:
 
 
 @pytest.mark.parametrize(("flow", "shards"), [("renew", 1), ("delegate", 2)])
-def test_a_second_charge_for_a_key_that_its_client_repeats_is_found(flow, shards) -> None:
+def test_a_repeat_of_a_listed_order_that_runs_is_found(flow, shards) -> None:
     bug = patch.object(LostOrders, "identity_of_lost_run", lambda *_: "")
     options = {"restore_after_ms": 1_000, "shards": shards, "transactions": 3, "spread_ms": 3_000}
-    assert_found(bug, flow, RESTORE | options, "is charged twice")
+    assert_found(bug, flow, RESTORE | options, "is sent again unchecked")
 
 
 def test_a_child_whose_keys_change_in_a_restore_is_found() -> None:

@@ -110,12 +110,12 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
     options = Options(
         transactions=2, first_example=books, spread_ms=3_000, phase_ms=500, restore_after_ms=60_000
     )
-    # The repeat's keys protect it even if it is not parked.
+    # Without an identity, its references have no mark that an operator could list.
     unparked = patch.object(LostCommits, "_may_repeat_call", lambda *_: False)
     with unparked, patch.object(Repeats, "identity_of", lambda *_: ""):
         runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
         run = next(run for run in runs if run.violation)
-    assert "charge twice" in run.violation.text
+    assert "charge is sent again unchecked" in run.violation.text
     with unparked:
         assert simulator().run(run.seed, options).violation is None
     assert simulator().run(run.seed, options).violation is None
