@@ -10,8 +10,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from msgspec.structs import replace
-
 from raytx.orchestrator.definitions.batch import Batch, ChildPositions, Findings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.transport import call_until_answered
@@ -31,6 +29,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
+from raytx.orchestrator.wire.receipt_names import name_without_id
 from raytx.orchestrator.wire.records import Begun, StoredTransaction
 from raytx.orchestrator.wire.sends import StartStep
 
@@ -181,14 +180,16 @@ def _request_of(step: _Step, position: int) -> SubmitRequest:
     """A child gets the identity that `Tx.start` would have given it in the batch's parent."""
     begun = step.begun
     start = StartStep(step.batch.keys[position], step.batch.flow, step.batch.inputs[position])
-    if isinstance(begun.origin, Parent):
-        identity = child_identity(begun.origin.transaction, begun.origin.parent_identity, start)
+    if isinstance(parent := begun.origin, Parent):
+        identity = child_identity(parent.transaction, parent.parent_identity, start)
+        name = name_without_id(start.key, identity, parent.transaction, parent.parent_name)
     else:
         # An earlier release has let an operator redrive the batch.
         identity = child_identity(begun.transaction, begun.identity, start)
-    origin = Parent(begun.transaction, BATCH_SERVICE, step.command.traceparent, identity)
-    if isinstance(begun.origin, Parent) and begun.origin.transaction in start.key:
-        origin = replace(origin, has_id_in_key=True)
+        name = ""
+    origin = Parent(
+        begun.transaction, BATCH_SERVICE, step.command.traceparent, identity, receipt_name=name
+    )
     return SubmitRequest(0, start.key, start.saga, start.input, duration_ms=0, origin=origin)
 
 

@@ -34,7 +34,8 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.receipt_names import OrderName, name_without_id
+from raytx.orchestrator.wire.records import Begun, encode
 from raytx.orchestrator.wire.sends import StartStep, decode_send
 
 # The names of relays begin with this text.
@@ -52,7 +53,7 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         make_port: makes the ports to other shards.
         handle: handles a batch in this shard. The answers must be passed to `deliver`.
         receive: gets the replies to the commands.
-        parent_of: returns the id of the flow that has started a transaction, or "".
+        sender_of: returns the first record of a flow that is in the shard's memory.
     """
 
     key = attrgetter("number")
@@ -65,14 +66,14 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         handle: Callable[[ClientBatch], None],
         receive: Callable[[list[Reply]], None],
         *,
-        parent_of: Callable[[str], str],
+        sender_of: Callable[[str], Begun | None],
     ) -> None:
         self.name = name
         (self._index, self._shards) = shard
         self._make_port = make_port
         self._handle = handle
         self._receive = receive
-        self._parent_of = parent_of
+        self._sender_of = sender_of
         self._clients: dict[int, BatchingClient[RelayedRequest, OutcomeMessage]] = {}
         self._counter = itertools.count(1)
         # A step keeps its number until it is answered, so an answer counts for the latest attempt.
@@ -87,7 +88,7 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
             step = command.transaction, command.step
             number = self._numbers[step] = self._numbers.get(step) or next(self._counter)
             self._commands[number] = command
-            requests.append(_request_of(number, command, self._parent_of(command.transaction)))
+            requests.append(_request_of(number, command, self._sender_of(command.transaction)))
         self._route(requests)
 
     def forget(self, step: tuple[str, str]) -> None:
@@ -162,7 +163,7 @@ def is_temporary(refusal: OutcomeMessage) -> bool:
     )
 
 
-def _request_of(number: int, command: Command, grandparent: str) -> RelayedRequest:
+def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedRequest:
     step = decode_send(command.request)
     parent = Parent(command.transaction, command.step, command.traceparent)
     if isinstance(step, StartStep):
@@ -175,8 +176,9 @@ def _request_of(number: int, command: Command, grandparent: str) -> RelayedReque
             identity=child_identity(parent.transaction, own_identity, named),
             is_cancelled=is_cancelled,
             parent_identity=own_identity if step.saga == BATCH_FLOW else "",
-            has_id_in_key=step.ends_batch and bool(grandparent) and grandparent in step.key,
         )
+        if sender is not None:
+            parent = _with_names(parent, step, sender)
         return SubmitRequest(
             number,
             step.key,
@@ -236,3 +238,17 @@ def _explained(command: Command, refusal: OutcomeMessage) -> str:
         f"tx.start_all has started no child, because its key {given_key(step.key)!r} was used "
         f"before: give each run's batch a key of its own ({refusal.message})"
     )
+
+
+def _with_names(origin: Parent, step: StartStep, sender: Begun) -> Parent:
+    """Add the names by which a repeat of the started work finds its receipts."""
+    if step.saga == BATCH_FLOW:
+        return msgspec.structs.replace(origin, parent_name=OrderName.of(sender).name)
+    if step.ends_batch and isinstance(sender.origin, Parent):
+        parent = sender.origin.transaction, sender.origin.parent_name
+    elif sender.transaction in step.key:
+        parent = sender.transaction, OrderName.of(sender).name
+    else:
+        return origin
+    name = name_without_id(step.key, origin.identity, *parent)
+    return msgspec.structs.replace(origin, receipt_name=name)

@@ -51,6 +51,11 @@ def order_mark(reference: str) -> str:
     return _inherited(identity) if is_id(identity) and is_timeless(identity) else ""
 
 
+def is_marked(identity: str) -> bool:
+    """Whether an identity is, or descends from, a `caller_identity`."""
+    return identity.startswith(_MARKED)
+
+
 def is_timeless(identity: str) -> bool:
     """Whether an identity is, or descends from, a `caller_identity` or a `former_identity`."""
     return identity.startswith((_MARKED, _FORMER))
@@ -90,7 +95,7 @@ def service_identity(deployment: str, service: str) -> str:
 
 def _inherited(identity: str) -> str:
     """Return the digits that all descendants keep: a mark, or as many digits as a time has."""
-    if identity.startswith(_MARKED):
+    if is_marked(identity):
         return identity[:_MARK_LENGTH]
     return oldest_id(began_ms_of(identity))
 

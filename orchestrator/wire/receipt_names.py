@@ -6,6 +6,7 @@ after a restore. These names must never change, or an upgrade would miss the exi
 
 from typing import Final, NamedTuple, Self
 
+from raytx.orchestrator.wire.identities import is_marked
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Parent, Redrive
 from raytx.orchestrator.wire.records import Begun, receipt_prefix
@@ -39,12 +40,10 @@ class OrderName(NamedTuple):
             return cls(name, name, begun.fingerprint[:16].hex())
         origin = begun.origin
         former = begun.receipt_identity
-        # A key that contains the parent's id changes if the parent begins again.
-        is_unstable = isinstance(origin, Parent) and (
-            origin.has_id_in_key or origin.transaction in begun.key
-        )
+        # Before data format 30, a key that contains the parent's id had no `receipt_name`.
+        is_unstable = isinstance(origin, Parent) and origin.transaction in begun.key
         name = former if is_unstable else receipt_prefix(begun.key)
-        if isinstance(origin, Redrive):
+        if isinstance(origin, Parent | Redrive):
             name = origin.receipt_name or name
         return cls(name, former, begun.fingerprint[:16].hex())
 
@@ -66,6 +65,17 @@ class OrderName(NamedTuple):
 
     def matches(self, identity: str) -> bool:
         return identity.startswith(self.name) or identity == (self.former or self.name)
+
+
+def name_without_id(key: str, identity: str, parent_id: str, parent_name: str) -> str:
+    """Name the receipts of a child whose key contains its parent's id, or else return "".
+
+    The parent gets another id if it begins again. The child's identity is the same then, unless it
+    descends from a caller's order that is repeated with another input.
+    """
+    if parent_id not in key:
+        return ""
+    return receipt_prefix(key.replace(parent_id, parent_name)) if is_marked(identity) else identity
 
 
 class ChildName(NamedTuple):

@@ -47,7 +47,7 @@ app = App(flows=[add, report, delegate])
 TRANSACTIONS = 5
 
 
-def run_to_the_end(data) -> None:
+def run_to_the_end(data, text) -> None:
     with connect(data, app=f"{__name__}:app", in_process=True) as client:
 
         def commits() -> int:
@@ -56,17 +56,18 @@ def run_to_the_end(data) -> None:
                 Operator(client).retry([one.transaction for one in parked], who="me", served=[])
             return len(client.transactions(TransactionQuery(state="committed")).answer(WAIT_S))
 
-        client.submit(delegate, Note(text=""), key="order")
+        client.submit(delegate, Note(text=text), key="order")
         until(commits, TRANSACTIONS)
 
 
 @pytest.mark.slow
-def test_no_child_repeats_its_sql_after_a_restore(postgres, tmp_path, monkeypatch):
+@pytest.mark.parametrize("second_input", ["first", "another"])
+def test_no_child_repeats_its_sql_after_a_restore(postgres, tmp_path, monkeypatch, second_input):
     url = new_database(postgres, "CREATE TABLE notes (text text)")
     monkeypatch.setenv("RAYTX_NOTES_URL", url)
     connect(tmp_path / "data", app=f"{__name__}:app", in_process=True).close()
     shutil.copytree(tmp_path / "data", tmp_path / "backup", symlinks=True)
-    for name in "data", "backup":
-        run_to_the_end(tmp_path / name)
+    for name, text in ("data", "first"), ("backup", second_input):
+        run_to_the_end(tmp_path / name, text)
         written = sql(url, "SELECT array_agg(text ORDER BY text) FROM notes")
         assert written == ["child", "member", "then"]

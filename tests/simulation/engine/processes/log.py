@@ -57,7 +57,8 @@ class CheckedLog(SimulatedLog):
         super().open_log(spec, retention_ms)
         self._store.forget = partial(self._forget, self._store.forget)  # type: ignore[method-assign]
         if cluster.stores.notes:
-            self._note_restores(SimulatedPlace(cluster.stores), self._store)
+            # A mark outside the data would be shared with every other schedule on this machine.
+            self._read_backup_note(SimulatedPlace(cluster.stores), self._store)
             self.wrote()
         return self._store
 
