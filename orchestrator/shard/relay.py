@@ -188,7 +188,6 @@ def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedR
             origin=parent,
             start_ms=0 if is_cancelled else step.at_ms,
         )
-    sender = f"transaction {command.transaction}"
     return SignalRequest(
         number,
         step.key,
@@ -196,7 +195,7 @@ def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedR
         event=step.event,
         item=step.item,
         body=step.body,
-        sender=sender,
+        sender=f"transaction {command.transaction}",
         origin=parent,
     )
 

@@ -15,6 +15,7 @@ from raytx import (
     Call,
     DatabaseService,
     Flow,
+    Operator,
     Refused,
     RetryPolicy,
     SerializableService,
@@ -121,6 +122,7 @@ class BanksRig(ExitStack):
         self.server = server
         self.data = data
         self.settings = None
+        self.resumes_sales = False
         self._client = None
         self.urls = [new_database(server), new_database(server)]
         self.dialect = on(server.url)
@@ -157,6 +159,8 @@ class BanksRig(ExitStack):
     def client(self):
         if self._client is None:
             self._client = connect(self.data, app=self.app, settings=self.settings, in_process=True)
+            if self.resumes_sales:
+                Operator(self._client).resume_sales(who="me")
         return self._client
 
     def stop(self) -> None:

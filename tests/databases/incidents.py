@@ -76,7 +76,9 @@ class Incidents:
         return back_up(self.place, self._folder / "backup", lambda *_: None)
 
     def restore(self):
+        """The operator lists no lost order, so that only their receipts protect them."""
         self.kill()
+        self.rig.resumes_sales = True
         self.rig.data = self._folder / "backup"
 
     def kill(self):
