@@ -22,9 +22,10 @@ from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 
-_DROP_NEWEST = "DROP TABLE raytx_spent_keys, s1_stock_calls"
+_DROP_NEWEST = "DROP TABLE raytx_lost_orders"
 _DOWNGRADE = (
     _DROP_NEWEST,
+    "DROP TABLE raytx_spent_keys, s1_stock_calls",
     "DROP TABLE flow_records, sleepers, raytx_labels, raytx_votes, s1_stock_locks",
     "DROP INDEX raytx_records_identity, raytx_keys_identity",
     "UPDATE deployment SET schema = 1",
