@@ -48,6 +48,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
 )
 from raytx.orchestrator.wire.replacements import plain_name
+from raytx.orchestrator.wire.step_names import PIVOT_PREFIX
 
 # Maps each label to a service, a query and a request.
 Queries = Mapping[str, tuple[str, str, Any]]
@@ -332,9 +333,9 @@ def _result_models(
     steps = found if logged is None else [logged]
     for step in steps:
         service = app.by_service.get(step.service)
-        if isinstance(service, Service) and step.operation in service.bound:
-            source = result_source(step.service, step.operation)
-            models[source] = service.bound[step.operation].result
+        operation = step.operation.removeprefix(PIVOT_PREFIX)
+        if isinstance(service, Service) and operation in service.bound:
+            models[result_source(step.service, operation)] = service.bound[operation].result
     return models
 
 
