@@ -10,7 +10,7 @@ Where a function takes a first argument and further ones, `...` stands for a mis
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, get_origin
+from typing import Any, Final, get_origin
 
 from pydantic import ValidationError
 
@@ -21,6 +21,9 @@ from raytx.orchestrator.values.notes import Notes, notes_of, with_notes
 from raytx.orchestrator.values.plain import decode_plain, encode_plain
 from raytx.orchestrator.values.readers import note_parameters
 from raytx.orchestrator.values.redaction import is_secret_name
+
+# The request of a query for which JSON gives no argument.
+_EMPTY_QUERY: Final = encode_plain({})
 
 
 class Parameters(Codec):
@@ -75,7 +78,7 @@ class Parameters(Codec):
         shorter = self._decode_shorter
         if self.shorter is None or has_moved(given or [], self.names):
             return [whole]
-        if given == []:
+        if given == [] or (payload == _EMPTY_QUERY and not self._takes_empty_map()):
             return [shorter]
         if given and len(given) > 1:
             return [shorter if len(decode_plain(payload)) < len(self.names) else whole]
@@ -84,6 +87,12 @@ class Parameters(Codec):
             return [shorter, whole]
         # An earlier release stored no names, so its None may stand for a missing argument.
         return [whole] if given else [whole, shorter]
+
+    def _takes_empty_map(self) -> bool:
+        with suppress(ValidationError):
+            self.model.model_validate({})
+            return True
+        return False
 
     def _decode_whole(self, payload: bytes, *, is_new: bool) -> Any:
         try:

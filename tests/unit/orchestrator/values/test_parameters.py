@@ -130,6 +130,11 @@ def test_a_none_that_was_stored_without_names_is_read_as_before(kind, expected):
     assert Parameters(["limit"], [kind], [100]).decode(encode_plain(None)).root == expected
 
 
+@pytest.mark.parametrize(("kind", "expected"), [(int | None, 100), (dict[str, int] | int, {})])
+def test_the_empty_request_of_a_query_has_no_argument_unless_it_can_be_one(kind, expected):
+    assert Parameters(["limit"], [kind], [100]).decode(encode_plain({})).root == expected
+
+
 def test_a_default_need_not_fit_its_annotation():
     missing = object()
 
