@@ -138,6 +138,12 @@ def test_a_cancelled_child_counts_and_a_cancelled_batch_drops_then() -> None:
     assert [ended.outcome(key) for key in ended.started] == ["COMMITTED"] * 2
 
 
+def test_a_failure_names_the_line_that_starts_a_second_batch_under_a_used_key() -> None:
+    scenario = batch_of([Job(name="a")]).submitted(run, Run(jobs=[Job(name="b")]), after=SECOND)
+    with pytest.raises(AssertionError, match=r"batches.py, line \d+, in run: .* was used before"):
+        scenario.run()
+
+
 def test_children_with_one_turn_all_run_through_a_crash() -> None:
     jobs = [Job(name=f"{number}x") for number in range(12)]
     scenario = batch_of([*jobs, Job(name="y")], shards=2)

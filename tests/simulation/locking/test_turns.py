@@ -257,6 +257,23 @@ def test_a_flow_that_aborts_in_the_queue_leaves_it_before_its_rollbacks_end() ->
     ended.expect("next", "COMMITTED")
 
 
+def test_the_simulator_skips_the_sleep_of_a_holder_for_which_others_wait() -> None:
+    ended = (
+        given(APP)
+        .submitted(work, Job(name="a", sleep_s=7_200))
+        .submitted(start, Job(name="patient"), after=SECOND)
+        .run()
+    )
+    assert lines(ended) == ["a", "a committed", "patient", "patient committed"]
+
+
+def test_the_simulator_finds_a_turn_that_ends_before_an_earlier_commit(monkeypatch) -> None:
+    monkeypatch.setattr(finishing, "is_turn_over", lambda *_: True)
+    scenario, book = booking_first()
+    with pytest.raises(AssertionError, match="got the turn at 'account' before the COMMIT"):
+        scenario.submitted(book, Job()).submitted(work, Job(), after=5 * SECOND).run()
+
+
 def test_an_after_commit_step_does_not_keep_the_turn() -> None:
     @Flow.define(services=[turns, slow])
     async def notify(tx: Tx, job: Job) -> None:

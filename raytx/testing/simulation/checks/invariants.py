@@ -17,11 +17,12 @@ from raytx.orchestrator.definitions.definition import Context, Step, decode_plai
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
-from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.ids import is_id, oldest_id
 from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeStatus
 from raytx.orchestrator.wire.reasons import CURES, SIXTH_CALL
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
 from raytx.orchestrator.wire.replacements import plain_name
+from raytx.orchestrator.wire.step_names import TURNS
 from raytx.testing.outside import row_of
 from raytx.testing.simulation.checks.amounts import wrong_amounts
 from raytx.testing.simulation.checks.isolation import anomalies, differences_from_serial_run
@@ -251,15 +252,34 @@ def _requests(
 def behind_sleepers(
     held: Mapping[str, StoredTransaction], awake: Iterable[Transaction]
 ) -> set[str]:
-    """Return the children that await a sleeper's key, their parents, and those of sleepers.
+    """Return the transactions that only wait for a sleeper, in a subflow or for their turn.
 
     The simulator skips such a sleep as if these orders slept too.
     """
-    calls = {txn: call for txn, stored in held.items() if (call := stored.begun.called_by)}
-    if not calls:
-        return set()
     asleep = {txn for txn, stored in held.items() if stored.sleeper and not stored.decided}
+    if not asleep:
+        return set()
     by_id = {txn.id: txn for txn in awake}
+    found = _in_subflows(held, asleep, by_id)
+    holders = {txn.id: holder for txn in by_id.values() if (holder := _awaited_holder(txn))}
+    while more := {txn for txn, holder in holders.items() if holder in asleep | found} - found:
+        found |= more
+    return found
+
+
+def _awaited_holder(txn: Transaction) -> str:
+    """Return the holder of the turn for which a flow without a caller is waiting, or ""."""
+    if not _only_waits(txn, is_undo=False):
+        return ""
+    waits = (wait for step, wait in txn.waits.items() if txn.steps[step].step.service == TURNS)
+    return next((word for wait in waits for word in wait.reason.split() if is_id(word)), "")
+
+
+def _in_subflows(
+    held: Mapping[str, StoredTransaction], asleep: set[str], by_id: Mapping[str, Transaction]
+) -> set[str]:
+    """Return the children that await a sleeper's key, their parents, and those of sleepers."""
+    calls = {txn: call for txn, stored in held.items() if (call := stored.begun.called_by)}
     waiting = {txn for txn in calls if txn in by_id and _awaited_sleeper(by_id[txn]) in asleep}
     idle = (call for txn, call in calls.items() if txn in waiting or txn in asleep)
     return waiting | {

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from raytx.orchestrator.core.policy.pivots import MAY_ABORT
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.records import Decided, Parked
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.flows import await_advice
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard
@@ -31,7 +32,7 @@ def app_errors(cluster: World) -> list[str]:
     """Return the errors from the app's code, and why steps and flows are parked or waiting."""
     log = cluster.served_log()
     held = log.held().values() if log else ()
-    parked = [describe_error(parked) for stored in held for parked in stored.parked if parked.code]
+    parked = [_placed(cluster, one) for stored in held for one in stored.parked if one.code]
     waits = [
         f"{_step_of(wait)} keeps waiting: {wait.message}"
         for stored in held
@@ -76,6 +77,13 @@ def describe_error(record: Decided | Parked) -> str:
     if is_parked and record.code in _AFTER_A_WAIT and MAY_ABORT not in record.message:
         text += "\nthe transaction has waited or has no caller, so it is parked instead of aborted"
     return text
+
+
+def _placed(cluster: World, parked: Parked) -> str:
+    """Name the line of a refused start or signal, since it has no handler that could be blamed."""
+    site = cluster.call_sites.get((parked.transaction, parked.step))
+    text = describe_error(parked)
+    return f"{site}: {text}" if site and parked.service == OWN_SERVICE else text
 
 
 def _step_of(record: Parked) -> str:

@@ -51,8 +51,13 @@ class SimulatedCluster(World):
     planned = 0
     # The simulated time spent doing nothing but waiting for a scheduled caller action.
     idle_ms = 0
-    # Random callers reuse inputs and cancel flows, so a correct app can get these refusals.
-    refusals_to_resolve: tuple[str, ...] = (*REFUSALS_OF_TARGETS, ErrorCode.KEY_CONFLICT)
+    # Random callers reuse inputs and cancel flows, and keys expire, so a correct app can get these
+    # refusals.
+    refusals_to_resolve: tuple[str, ...] = (
+        *REFUSALS_OF_TARGETS,
+        ErrorCode.KEY_CONFLICT,
+        ErrorCode.KEY_SPENT,
+    )
     # The point at which the running process is crashing.
     crashed_when = ""
 
