@@ -94,6 +94,18 @@ CORE: Final = (
         "generated",
     ),
     Bug(
+        "a turn ends before the earlier steps",
+        "the next holder runs before the commit or rollback of a step that came before the turn",
+        (
+            Edit(
+                "raytx.orchestrator.core.commit.turns:is_turn_over",
+                "if _is_ungranted(txn, progress):",
+                "if progress is txn.turn:",
+            ),
+        ),
+        "mixed",
+    ),
+    Bug(
         "the deadline begins again",
         "every recovery allows the whole duration again",
         (

@@ -30,7 +30,8 @@ class TurnHolders:
         self._work: defaultdict[str, dict[_Work, bool]] = defaultdict(dict)
         # For each transaction that has had its turn, the work that it had begun before.
         self._earlier: dict[str, set[_Work]] = {}
-        self._queries: set[tuple[str, str]] = set()
+        # The steps that leave nothing to finish: queries, and seals that commit at once.
+        self._complete: set[tuple[str, str]] = set()
         # The key and the next holder, for each transaction whose turn has passed on.
         self._successors: dict[str, tuple[str, str]] = {}
 
@@ -39,17 +40,18 @@ class TurnHolders:
             return
         if service == TURNS:
             self._keys[command.transaction] = decode_plain(command.request)["keys"]
-        elif is_query(command.operation):
-            self._queries.add((command.transaction, command.step))
+        elif is_query(command.operation) or command.has_decision:
+            self._complete.add((command.transaction, command.step))
 
     def note_reply(self, service: str, reply: Reply) -> str:
         """Return a description of the overlap that a reply proves, or ""."""
         if service == TURNS:
             return self._note_grant(reply.transaction) if _is_grant(reply) else ""
-        if (reply.transaction, reply.step) in self._queries:
-            return ""
         work = self._work[reply.transaction]
         piece = service, "" if reply.execution else reply.step
+        if (reply.transaction, reply.step) in self._complete:
+            work.pop(piece, None)
+            return ""
         if reply.kind is Kind.PREPARE and reply.status is Status.YES:
             work.setdefault(piece, False)
         elif reply.status in _FINISHED and work.get(piece) is False:

@@ -16,6 +16,7 @@ from raytx.client.changes import Change, Changes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind
 from raytx.orchestrator.values.plain import decode_for_caller
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record
@@ -213,9 +214,15 @@ class Follower:
             self._wrong(f"shows {shown!r} for {change.transaction}, instead of {due!r}")
 
     def _commits(self) -> Iterator[tuple[int, str]]:
+        """The feed lists the children of a batch and its `then`, but not the batch."""
+        batches = set()
         for stored in self._cluster.stores.whole_log():
-            if isinstance(stored.record, Decided) and stored.record.decision is Decision.COMMIT:
-                yield stored.sequence, stored.record.transaction
+            record = stored.record
+            if isinstance(record, Begun) and record.saga == BATCH_FLOW:
+                batches.add(record.transaction)
+            is_commit = isinstance(record, Decided) and record.decision is Decision.COMMIT
+            if is_commit and record.transaction not in batches:
+                yield stored.sequence, record.transaction
 
     def _wrong(self, text: str) -> NoReturn:
         self._cluster.violation(Guarantee.KEPT, f"the change feed {text}")
