@@ -166,6 +166,8 @@ def test_a_scheduled_run_after_the_loss_reads_the_repaired_books(billing, is_rep
         until(lambda: len(keys(client, state="committed")), 1)
         for invoice in ("child", "itself") if is_repaired else ():
             assert order(client, invoice, repair).outcome(WAIT_S).committed
+        (itself,) = [key for key in keys(client, parked=True) if key.startswith("itself")]
+        assert "has closed the loss" in billing.run("retry", itself, "--json").stdout
         assert charges() == []
         assert Operator(client).close_loss(who="ann")
         until(lambda: keys(client, state="preparing") + keys(client, state="committing"), [])

@@ -15,6 +15,7 @@ from postgres_storage.owners import NOW, PARTITION, Log, Stores
 from postgres_storage.scripted_sql_service import Done, Job, Scripted
 from raytx import Call
 from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.transaction_log.lost_orders import listed_marks
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import FlowWait
@@ -86,6 +87,29 @@ def test_transactions_are_flagged_only_after_a_possible_loss(
         # Simulate a restart of the server.
         stores.rows("UPDATE histories SET origin = ''")
         assert flagged(stores) == expected
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "listed", "is_complete"),
+    [("", 1, True), ("the log has restarted", 0, False), ("an older format", 0, False)],
+)
+def test_a_surviving_log_vouches_only_for_a_list_that_is_complete(
+    postgres_url, obstacle, listed, is_complete
+):
+    with Stores(postgres_url) as stores:
+        log = stores.open(Log)
+        restore = dump(stores)
+        begin(log, "lost")
+        if obstacle == "the log has restarted":
+            log = stores.open(Log)
+        restore()
+        if obstacle == "an older format":
+            stores.rows("DROP TABLE raytx_lost_orders")
+            stores.rows("UPDATE deployment SET schema = schema - 1")
+        with pytest.raises(SupersededError):
+            log.tables.confirm()
+        assert len(listed_marks(stores.place)) == listed
+        assert [loss.is_listed for loss in stores.place.losses()] == [is_complete]
 
 
 def test_a_wake_is_flagged_if_it_may_predate_a_loss_of_commits(postgres_url):
