@@ -100,8 +100,7 @@ PANELS: Final = {
             "wrong.",
         ),
         "reconcile": Listed(
-            "reconcile:reconcile",
-            "List what to compare with each provider after a restore or a failover.",
+            "reconcile:reconcile", "Lead the recovery after a restore or a failover."
         ),
         "metrics": Listed(
             "status:metrics",

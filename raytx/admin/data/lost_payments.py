@@ -1,90 +1,197 @@
-"""Compares a provider's payments and refunds of a lost window with the orders in the log.
+"""Matches the payments in the providers' exports with the transactions in the log.
 
-A lost order that is submitted again has the idempotency keys of its lost run. If that run was
-refunded, the provider replays its first answer, and the order can commit without being paid. If
-that run paid with a replacement, such as `charge.r1`, the repeat begins again with `charge`, which
-the provider may never have received. The repeat may also abort before it pays. Only the provider
-has a record of these cases.
+A reference begins with the identity of its transaction. Everything that descends from one submit
+or scheduled run is a *family*, whose identities have the same first digits. A payment that no
+transaction has is a *stray*. It belongs to a lost order, unless open work may yet start its owner.
 """
 
-from collections.abc import Iterator, Sequence
-from typing import Final
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from enum import StrEnum
+from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.admin.deployed import open_log
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.storage.place import Place
+from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.service import Service
+from raytx.admin.data.forget import all_matches
+from raytx.admin.data.payment_export import Payment, PaymentState
+from raytx.admin.data.reconcile import Reconciliation
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.core.flows.progress import answers_of
+from raytx.orchestrator.definitions.kept_keys import kept_by_providers
+from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import ID_LENGTH, is_id
-from raytx.orchestrator.wire.records import Decision, StoredTransaction
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, StoredTransaction
 from raytx.orchestrator.wire.replacements import plain_name
 
 # A Begun record can be a megabyte.
 _PAGE_ROWS: Final = 200
+_STANDING: Final = (PaymentState.PAID, PaymentState.UNCLEAR)
 
 
-class PaymentOrder(msgspec.Struct, frozen=True):
-    """The order that has a reference. `transaction` is None if the log has no such order yet."""
+class Mismatch(StrEnum):
+    """How the books differ from a provider's records."""
 
-    reference: str
-    transaction: str | None = None
+    # No transaction has the payment.
+    LOST = "lost"
+    # An operator has ended the order, and its payment stands.
+    RESOLVED = "resolved"
+    # The same, but a database had committed the order, so only its other steps may be missing.
+    UNFINISHED = "unfinished"
+    # The order has ended without the payment.
+    SURPLUS = "surplus"
+    # The order has committed, although its payment was refunded.
+    UNPAID = "unpaid"
+
+
+class ManualEntry(msgspec.Struct, frozen=True):
+    """An order that a person must put right. A lost one has neither a key nor a transaction."""
+
+    mismatch: Mismatch
+    payments: list[Payment]
     key: str = ""
-    saga: str = ""
-    state: str = ""
-    # Whether the order has committed the step, or may still do so.
-    is_relied_on: bool = False
-    # Whether an operator has resolved the order, and may have entered it by hand.
-    is_resolved: bool = False
-
-    @property
-    def is_surplus(self) -> bool:
-        """Whether the order has ended without the payment, so that the customer is owed it."""
-        return self.transaction is not None and not (self.is_relied_on or self.is_resolved)
+    transaction: str = ""
 
 
-def orders_of_payments(place: Place, references: Sequence[str]) -> list[PaymentOrder]:
-    """Look up each `call.reference` or idempotency key. This reads every order of the log once."""
-    for reference in references:
-        if not is_id(reference[:ID_LENGTH]):
-            message = f"{reference!r} is no call.reference or idempotency key"
-            raise invalid_input(message)
-    with open_log(place) as log:
-        orders = dict(_orders_of(log, {reference[:ID_LENGTH] for reference in references}))
-    return [_described(one, orders.get(one[:ID_LENGTH])) for one in references]
+class Comparison(NamedTuple):
+    by_identity: Mapping[str, Sequence[Payment]]
+    strays: list[Payment]
+    # The strays whose money has moved, and whose transactions may yet be started.
+    awaited: list[Payment]
+    by_hand: list[ManualEntry]
 
 
-def _orders_of(log: LogReader, identities: set[str]) -> Iterator[tuple[str, StoredTransaction]]:
-    for begun in log.all_begun(_PAGE_ROWS):
-        if begun.identity in identities and (stored := log.stored(begun.transaction)):
-            yield begun.identity, stored
+class ProviderSteps:
+    """What an app's definitions say about the steps that its providers have served."""
+
+    def __init__(self, app: App) -> None:
+        self.keys_kept_ms = kept_by_providers(app.services)
+        self._operations = {
+            service.name: {name: one for name, one in service.bound.items() if one.asks}
+            for service in app.services
+            if isinstance(service, Service)
+        }
+
+    def state_of(self, payment: Payment) -> PaymentState:
+        """Only a rollback's refund shows that an order has aborted, and a `perform_` has none."""
+        kinds = {operation.prepares for operation in self._candidates(payment)}
+        if payment.state is not PaymentState.REFUNDED or False not in kinds:
+            return payment.state
+        # A step that pays money out has nothing but a negative row.
+        is_payout = kinds == {False} and payment.amount.startswith("-")
+        return PaymentState.PAID if is_payout else PaymentState.UNCLEAR
+
+    def is_performed(self, payment: Payment) -> bool:
+        return {operation.prepares for operation in self._candidates(payment)} == {False}
+
+    def ends_with_answer(self, payment: Payment) -> bool:
+        """Whether the provider has done nothing for the step since it answered the first call."""
+        found = self._candidates(payment)
+        charges_at_once = {not one.prepares or one.commits_nothing for one in found} == {True}
+        is_paid = payment.state is PaymentState.PAID
+        return self.is_performed(payment) or (charges_at_once and is_paid)
+
+    def _candidates(self, payment: Payment) -> list[Operation]:
+        """A step has the name of its operation, unless the flow has given it another."""
+        operations = self._operations.get(payment.service, {})
+        name = payment.step.partition(".")[0]
+        return [operations[name]] if name in operations else list(operations.values())
 
 
-def _described(reference: str, stored: StoredTransaction | None) -> PaymentOrder:
-    if stored is None:
-        return PaymentOrder(reference)
-    begun = stored.begun
-    step = reference[ID_LENGTH + 1 :]
-    return PaymentOrder(
-        reference,
-        begun.transaction,
-        begun.key,
-        begun.saga,
-        stored.state.name,
-        is_relied_on=_may_commit(stored, step),
-        is_resolved=stored.decided is not None and stored.decided.is_resolved,
-    )
+class PaymentMatcher:
+    """Compares again and again while a recovery goes on, but reads the whole log only once.
+
+    `lost_ms` is when the lost window began.
+    """
+
+    def __init__(self, payments: Sequence[Payment], steps: ProviderSteps, lost_ms: int) -> None:
+        self._steps = steps
+        self._lost_ms = lost_ms
+        self._by_identity = defaultdict[str, list[Payment]](list)
+        for payment in payments:
+            self._by_identity[payment.identity].append(payment)
+        self._transactions: dict[str, str] = {}
+        self._read_ms = 0
+
+    def compare(self, log: LogReader, found: Reconciliation) -> Comparison:
+        for begun in self._new_orders(log):
+            if begun.identity in self._by_identity:
+                self._transactions[begun.identity] = begun.transaction
+        # Without a step, the digits may be any other system's id.
+        strays = [
+            payment
+            for identity, payments in self._by_identity.items()
+            for payment in payments
+            if identity not in self._transactions and payment.step
+        ]
+        families = set(map(family_of, found.open_identities))
+        awaited: list[Payment] = []
+        lost = defaultdict[str, list[Payment]](list)
+        for payment in strays:
+            if self._steps.state_of(payment) in _STANDING:
+                is_awaited = family_of(payment.identity) in families
+                (awaited if is_awaited else lost[payment.identity]).append(payment)
+        by_hand = [ManualEntry(Mismatch.LOST, payments) for payments in lost.values()]
+        by_hand += self._ended_orders(log)
+        return Comparison(self._by_identity, strays, awaited, by_hand)
+
+    def _new_orders(self, log: LogReader) -> Iterator[Begun]:
+        since_ms = self._read_ms - CLOCK_SKEW_MS
+        is_first = not self._read_ms
+        self._read_ms = time.time_ns() // 1_000_000
+        if is_first and self._by_identity:
+            yield from log.all_begun(_PAGE_ROWS)
+        elif self._by_identity:
+            query = TransactionQuery(since_ms=since_ms, limit=LIMIT_MAX)
+            ids = [summary.transaction for summary in all_matches(log, query)]
+            for first in range(0, len(ids), _PAGE_ROWS):
+                yield from log.begun(ids[first : first + _PAGE_ROWS])
+
+    def _ended_orders(self, log: LogReader) -> Iterator[ManualEntry]:
+        """An order that had ended before the loss has seen all its calls."""
+        ids = list(self._transactions.values())
+        for first in range(0, len(ids), _PAGE_ROWS):
+            for stored in log.load([], ids[first : first + _PAGE_ROWS]):
+                if stored.decided is not None and stored.decided.at_ms > self._lost_ms:
+                    yield from self._mismatches(stored, stored.decided)
+
+    def _mismatches(self, stored: StoredTransaction, decided: Decided) -> Iterator[ManualEntry]:
+        begun = stored.begun
+        found = defaultdict[Mismatch, list[Payment]](list)
+        for payment in self._by_identity[begun.identity]:
+            if mismatch := self._mismatch_of(stored, decided, payment):
+                found[mismatch].append(payment)
+        for mismatch, payments in found.items():
+            yield ManualEntry(mismatch, payments, begun.key, begun.transaction)
+
+    def _mismatch_of(
+        self, stored: StoredTransaction, decided: Decided, payment: Payment
+    ) -> Mismatch | None:
+        state = self._steps.state_of(payment)
+        if decided.is_resolved:
+            is_booked = decided.decision is Decision.COMMIT
+            mismatch = Mismatch.UNFINISHED if is_booked else Mismatch.RESOLVED
+            return mismatch if state in _STANDING else None
+        is_recorded = payment.step in answers_of(stored) and self._steps.is_performed(payment)
+        if is_recorded or _commits(decided, payment.step):
+            return Mismatch.UNPAID if state is PaymentState.REFUNDED else None
+        return Mismatch.SURPLUS if state is PaymentState.PAID else None
 
 
-def _may_commit(stored: StoredTransaction, step: str) -> bool:
-    """`step` may be empty, or be followed by the rest of an idempotency key."""
-    decided = stored.decided
-    if decided is None:
-        return True
+def family_of(identity: str) -> int:
+    """Return the first digits, which all descendants of a transaction keep; see `identities`."""
+    return began_ms_of(identity)
+
+
+def _commits(decided: Decided, step: str) -> bool:
     if decided.decision is Decision.ABORT:
         return False
-    if not step or decided.commits is None:
+    if decided.commits is None:
         # A saga lists its commits if it has replaced a step.
         return plain_name(step) == step
     performs = [one.name for one in decided.flow.performs] if decided.flow else []
-    return any(f"{step}-".startswith(f"{name}-") for name in [*decided.commits, *performs])
+    return step in (*decided.commits, *performs)

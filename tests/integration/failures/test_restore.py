@@ -78,8 +78,8 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
             "retry",
         ]
         text = billing.run("reconcile").stdout
-        assert text.index("lost window") < text.index(ticks[1]) < text.index("compare")
-        assert text.index("compare") < text.index("Submit")
+        assert text.index("lost window") < text.index(ticks[1]) < text.index("next: ")
+        assert "--payments" in text.splitlines()[-1]
         assert len(charges()) == 2
 
         billing.ask("resolve", ticks[0], "--reason", "served")

@@ -71,10 +71,18 @@ def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
     shell.follow("cp -a", {"/backups/": "", "/srv/shop/": ""})
     shell.run("raytx up --in-process")
     assert "lost window" in shell.follow("raytx reconcile\n")
-    unknown = {"REFERENCE": f"{'f' * 32}-charge"}
-    assert "no order has this reference" in shell.follow("--refunded REFERENCE", unknown)
     assert "is closed" in shell.follow("reconcile --close")
     assert "4711" in shell.run("raytx acts --json --data orders-restored")
+
+
+def test_an_export_names_a_lost_payment(shell, tmp_path):
+    shell.run("raytx up --in-process --data pay-data --app cards:app")
+    shell.run("raytx backup pay-restored --data pay-data && raytx down --data pay-data")
+    shell.stop_later("pay-restored")
+    shell.run("export RAYTX_DATA=pay-restored")
+    shell.run("raytx up --in-process")
+    (tmp_path / "payments.csv").write_text(f"Description,Status\n{'e' * 32}-charge,Paid\n")
+    assert "1 lost order" in shell.follow("--payments payments.csv", {"TIME": "1h --yes"})
 
 
 def test_the_charges_are_served(shell):

@@ -22,7 +22,7 @@ RUN_BY = {
         "raytx backup",
         "cp -a",
         "raytx reconcile\n",
-        "--refunded REFERENCE",
+        "--payments payments.csv",
         "reconcile --close",
         "curl -H @- http://127.0.0.1:8400",
         "raytx console",

@@ -20,7 +20,7 @@ def test_served_steps_are_resolved_before_another_is_retried(parked_steps, first
             parked_steps=parked_steps,
         )
     )
-    assert advice.command == "raytx retry id"
+    assert advice.command == "raytx retry id --not-served"
     assert advice.first == first
 
 

@@ -1,0 +1,314 @@
+"""Reads a provider's export of its calls, as its dashboard writes it.
+
+Providers differ in how they show a refund. It may be the status of the payment's row, an amount in
+that row, or a row of its own with a negative amount. All rows with one reference are therefore
+combined. A status word that has no known meaning is an error.
+"""
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
+from enum import StrEnum
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from raytx.loadgen.tables.cells import AmbiguousError, Numbers
+from raytx.loadgen.tables.table import (
+    READ_ERRORS,
+    Table,
+    TableError,
+    TableFormat,
+    TableRow,
+    open_table,
+    plain_name,
+)
+from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+
+
+class Column(StrEnum):
+    REFERENCE = "reference"
+    STATUS = "status"
+    AMOUNT = "amount"
+    REFUNDED = "refunded"
+
+
+class PaymentState(StrEnum):
+    # The provider has captured money or delivered something.
+    PAID = "paid"
+    # The call was refunded in full, or voided.
+    REFUNDED = "refunded"
+    # The call was declined, or has only authorized a payment.
+    UNPAID = "unpaid"
+    # The call is pending, disputed or partly refunded, so a person must look at it.
+    UNCLEAR = "unclear"
+
+
+USUAL_NAMES: Final[Mapping[Column, Sequence[str]]] = {
+    Column.REFERENCE: ("Reference", "Reference (metadata)", "Merchant Reference"),
+    Column.STATUS: ("Status", "Record Type"),
+    Column.AMOUNT: ("Amount", "Gross", "Main Amount"),
+    Column.REFUNDED: ("Amount Refunded",),
+}
+USUAL_STATUSES: Final[Mapping[PaymentState, Sequence[str]]] = {
+    PaymentState.PAID: (
+        *("paid", "succeeded", "captured", "completed", "settled", "sent for settle"),
+        *("sent", "delivered"),
+    ),
+    PaymentState.REFUNDED: ("refunded", "sent for refund", "canceled", "cancelled", "voided"),
+    PaymentState.UNPAID: (
+        *("received", "authorized", "authorised", "uncaptured", "requires capture"),
+        *("failed", "declined", "refused", "denied", "requires payment method"),
+    ),
+    PaymentState.UNCLEAR: ("pending", "processing", "partially refunded", "disputed", "reversed"),
+}
+# A description may have other text around the reference. An idempotency key ends with its kind.
+_REFERENCE: Final = re.compile(
+    r"(?<![0-9a-f])(?P<identity>[0-9a-f]{32})(?![0-9a-f])"
+    r"(?:-(?P<step>\w+(?:\.r?\d+)*)(?P<rollback>-rollback)?)?",
+    re.IGNORECASE,
+)
+_NAMES_SHOWN: Final = 100
+
+
+class ExportFile(NamedTuple):
+    service: str
+    path: Path
+
+
+class ExportFormat(NamedTuple):
+    """What the operator has said about the files. Each file uses the column names that it has."""
+
+    table: TableFormat = TableFormat()
+    columns: Sequence[tuple[Column, str]] = ()
+    statuses: Sequence[tuple[str, PaymentState]] = ()
+
+
+class Payment(NamedTuple):
+    """What a provider has done for one step. `step` is "" if the reference is cut off."""
+
+    service: str
+    identity: str
+    step: str
+    state: PaymentState
+    # As the file has it; "" without such a column.
+    amount: str
+    # The file and line of its first row.
+    source: str
+
+    @property
+    def reference(self) -> str:
+        return f"{self.identity}-{self.step}" if self.step else self.identity
+
+
+class FileSummary(NamedTuple):
+    service: str
+    path: str
+    # The columns that were read, with their names in the file.
+    columns: dict[Column, str]
+    rows: int
+    rows_without_reference: int
+
+
+class Export(NamedTuple):
+    files: list[FileSummary]
+    payments: list[Payment]
+
+
+class _Entry(NamedTuple):
+    """One row. The sizes are None if the file has no amounts."""
+
+    payment: Payment
+    status: str
+    paid: Decimal | None
+    refunded: Decimal | None
+
+
+def read_export(files: Iterable[ExportFile], form: ExportFormat) -> Export:
+    """Read all files, and combine the rows of each reference.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT, naming the file and the cause.
+    """
+    summaries = []
+    by_reference = defaultdict[tuple[str, str], list[list[_Entry]]](list)
+    for file in files:
+        summary, entries = _read_file(file, form)
+        summaries.append(summary)
+        for reference, rows in entries.items():
+            by_reference[file.service, reference].append(rows)
+    used = {plain_name(name) for one in summaries for name in one.columns.values()}
+    for _, name in form.columns:
+        if plain_name(name) not in used:
+            raise invalid_input(f"--column: no file has the column {name!r}")
+    return Export(summaries, [_combined(found) for found in by_reference.values()])
+
+
+def _read_file(file: ExportFile, form: ExportFormat) -> tuple[FileSummary, dict[str, list[_Entry]]]:
+    names = [name for _, name in form.columns]
+    names += (name for usual in USUAL_NAMES.values() for name in usual)
+    try:
+        with open_table(file.path, form.table, set(map(plain_name, names))) as table:
+            return _FileReader(file, form, table).read()
+    except (TableError, *READ_ERRORS) as error:
+        problem = getattr(error, "strerror", None) or error
+        raise invalid_input(f"--payments: {file.path}: {problem}") from None
+
+
+class _FileReader:
+    def __init__(self, file: ExportFile, form: ExportFormat, table: Table) -> None:
+        self._file = file
+        self._table = table
+        self._states = {
+            plain_name(word): state for state, words in USUAL_STATUSES.items() for word in words
+        }
+        self._states |= {plain_name(word): state for word, state in form.statuses}
+        self._positions = dict(_find_columns(table.header, form))
+        self._require(Column.REFERENCE)
+        # The meaning of an empty status also covers a file without that column.
+        if "" not in self._states:
+            self._require(Column.STATUS)
+
+    def read(self) -> tuple[FileSummary, dict[str, list[_Entry]]]:
+        entries = defaultdict[str, list[_Entry]](list)
+        unknown: dict[str, int] = {}
+        count = 0
+        without_reference = 0
+        for row in self._distinct_rows():
+            count += 1
+            found = self._reference_in(row)
+            status = self._cell(row, Column.STATUS)
+            if found is None:
+                without_reference += 1
+            elif plain_name(status) in self._states:
+                entry = self._entry(row, found, status)
+                entries[entry.payment.reference].append(entry)
+            else:
+                unknown.setdefault(status, row.line)
+        header = self._table.header.cells
+        columns = {column: header[at].strip() for column, at in self._positions.items()}
+        if unknown:
+            raise _unknown_statuses(unknown)
+        if count and not entries:
+            raise TableError(
+                f"no row has a call.reference in the column {columns[Column.REFERENCE]!r}: name "
+                "the column that has the unhashed reference with --column reference=NAME"
+            )
+        service, path = self._file
+        return FileSummary(service, str(path), columns, count, without_reference), entries
+
+    def _require(self, column: Column) -> None:
+        if column not in self._positions:
+            names = [repr(_echo(name)) for name in self._table.header.cells if name.strip()]
+            raise TableError(
+                f"name the column that has the {column} with --column {column}=NAME; the columns "
+                f"are {', '.join(names[:_NAMES_SHOWN]) or 'missing, as the file is empty'}"
+            )
+
+    def _distinct_rows(self) -> Iterator[TableRow]:
+        """A file that was joined from overlapping exports repeats its header and some rows."""
+        seen = {tuple(self._table.header.cells)}
+        for row in self._table.rows:
+            if row.problem:
+                raise TableError(f"line {row.line}: {row.problem}")
+            if tuple(row.cells) not in seen:
+                seen.add(tuple(row.cells))
+                yield row
+
+    def _reference_in(self, row: TableRow) -> re.Match[str] | None:
+        found = list(_REFERENCE.finditer(self._cell(row, Column.REFERENCE)))
+        whole = [one for one in found if one["step"]]
+        if len({(one["identity"], one["step"]) for one in whole}) > 1:
+            raise TableError(f"line {row.line} has several references: keep the right one")
+        return next(iter(whole or found), None)
+
+    def _entry(self, row: TableRow, reference: re.Match[str], status: str) -> _Entry:
+        state = self._states[plain_name(status)]
+        amount = self._number(row, Column.AMOUNT)
+        refunded = self._number(row, Column.REFUNDED)
+        is_refund = reference["rollback"] or (amount is not None and amount < 0)
+        paid = None
+        if state is PaymentState.PAID and (is_refund or refunded):
+            state = PaymentState.REFUNDED
+        if amount is not None and (refunded or state is PaymentState.PAID):
+            paid = abs(amount)
+        if amount is not None and state is PaymentState.REFUNDED and not refunded:
+            refunded = amount
+        step = reference["step"] or ""
+        payment = Payment(
+            self._file.service,
+            reference["identity"].lower(),
+            step,
+            state if step else PaymentState.UNCLEAR,
+            self._cell(row, Column.AMOUNT),
+            f"{self._file.path.name}, line {row.line}",
+        )
+        return _Entry(payment, plain_name(status), paid, abs(refunded) if refunded else None)
+
+    def _cell(self, row: TableRow, column: Column) -> str:
+        return row.cells[self._positions[column]].strip() if column in self._positions else ""
+
+    def _number(self, row: TableRow, column: Column) -> Decimal | None:
+        text = self._cell(row, column)
+        return _read_number(self._table.numbers, text, row.line) if text else None
+
+
+def _find_columns(header: TableRow, form: ExportFormat) -> Iterator[tuple[Column, int]]:
+    cells = [plain_name(cell) for cell in header.cells]
+    for column, usual in USUAL_NAMES.items():
+        given = {plain_name(name) for wanted, name in form.columns if wanted is column}
+        names = given.intersection(cells) or set(map(plain_name, usual))
+        positions = [position for position, cell in enumerate(cells) if cell in names]
+        if len(positions) > 1:
+            shown = " and ".join(repr(header.cells[position]) for position in positions)
+            raise TableError(
+                f"the columns {shown} may each have the {column}: choose one with "
+                f"--column {column}=NAME, or rename the others"
+            )
+        if positions:
+            yield column, positions[0]
+
+
+def _read_number(numbers: Numbers, text: str, line: int) -> Decimal:
+    try:
+        number = numbers.read(text)
+    except AmbiguousError as error:
+        raise TableError(f"line {line}: {error}") from None
+    if number is None:
+        raise TableError(f"line {line}: {_echo(text)!r} is not an amount, such as -12.50")
+    return number
+
+
+def _combined(by_file: Sequence[Sequence[_Entry]]) -> Payment:
+    entries = [entry for rows in by_file for entry in rows]
+    states = {entry.payment.state for entry in entries}
+    first = next((one for one in entries if one.paid is not None), entries[0]).payment
+    if PaymentState.UNCLEAR in states or any(map(_is_paid_twice, by_file)):
+        return first._replace(state=PaymentState.UNCLEAR)
+    if PaymentState.REFUNDED in states:
+        # Some providers list each stage of one refund, so the amounts cannot be added up.
+        refunded = max((one.refunded for one in entries if one.refunded), default=None)
+        paid = max((one.paid for one in entries if one.paid), default=None)
+        is_partial = refunded is not None and paid is not None and refunded < paid
+        return first._replace(state=PaymentState.UNCLEAR if is_partial else PaymentState.REFUNDED)
+    is_paid = PaymentState.PAID in states
+    return first._replace(state=PaymentState.PAID if is_paid else PaymentState.UNPAID)
+
+
+def _is_paid_twice(rows: Iterable[_Entry]) -> bool:
+    """The second row may also be a refund, whose negative amount is in an unknown column."""
+    statuses = Counter(row.status for row in rows if row.payment.state is PaymentState.PAID)
+    return any(count > 1 for count in statuses.values())
+
+
+def _unknown_statuses(lines: Mapping[str, int]) -> TableError:
+    words = [f"{_echo(word)!r} (line {line})" for word, line in lines.items()]
+    return TableError(
+        f"raytx does not know the status {', '.join(words[:_NAMES_SHOWN])}: say what each means "
+        f"with --status WORD=MEANING, where MEANING is one of {', '.join(PaymentState)}"
+    )
+
+
+def _echo(text: str) -> str:
+    return clipped(text.strip(), ECHO_CHARS_MAX)

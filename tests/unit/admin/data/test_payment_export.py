@@ -1,0 +1,121 @@
+"""Exports in the shapes of several providers' dashboards give each reference's true state."""
+
+import pytest
+
+from raytx import DefiniteError
+from raytx.admin.data.payment_export import (
+    Column,
+    ExportFile,
+    ExportFormat,
+    PaymentState,
+    read_export,
+)
+
+A = f"{'a' * 32}-charge"
+B = f"{'b' * 32}-charge.2.r1"
+DESCRIPTION = ExportFormat(columns=[(Column.REFERENCE, "Description")])
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read_texts(*texts, form=DESCRIPTION, encoding="utf-8"):
+        files = [ExportFile("cards", tmp_path / f"{number}.csv") for number in range(len(texts))]
+        for file, text in zip(files, texts, strict=True):
+            file.path.write_bytes(text.encode(encoding))
+        return {one.reference: one.state for one in read_export(files, form).payments}
+
+    return read_texts
+
+
+@pytest.mark.parametrize(
+    ("refunded", "status", "state"),
+    [
+        ("0.00", "Paid", "paid"),
+        ("", "requires_payment_method", "unpaid"),
+        ('"1,200.00"', "Refunded", "refunded"),
+        ('"1,200.00"', "Paid", "refunded"),
+        ("40.00", "Paid", "unclear"),
+        ("40.00", "Refunded", "unclear"),
+        ("0.00", "canceled", "refunded"),
+        ("0.00", "Pending", "unclear"),
+    ],
+)
+def test_a_refund_may_be_an_amount_in_the_row_of_its_payment(read, refunded, status, state):
+    header = "id,Amount,Amount Refunded,Description,Status"
+    assert read(f'{header}\nch_1,"1,200.00",{refunded},{A},{status}\n') == {A: state}
+
+
+@pytest.mark.parametrize(
+    ("rows", "state"),
+    [
+        ([("Received", 30), ("Authorised", 30)], "unpaid"),
+        ([("Authorised", 30), ("SentForSettle", 30), ("Settled", 30)], "paid"),
+        ([("Settled", 30), ("SentForRefund", 30), ("Refunded", 30)], "refunded"),
+        ([("Settled", 30), ("SentForRefund", 15), ("Refunded", 15)], "unclear"),
+        ([("Cancelled", 30), ("Authorised", 30)], "refunded"),
+    ],
+)
+def test_a_payment_may_have_a_row_for_each_stage(read, rows, state):
+    lines = [f"{A},{status},{amount}\n" for status, amount in rows]
+    text = "".join(("Merchant Reference,Record Type,Main Amount\n", *lines))
+    assert read(text, form=ExportFormat()) == {A: state}
+
+
+@pytest.mark.parametrize(("amount", "state"), [("Gross", "refunded"), ("Brutto", "unclear")])
+def test_a_completed_refund_in_a_row_of_its_own_is_never_a_payment(read, amount, state):
+    text = (
+        f'\ufeff"Type", "Status", "{amount}", "Description", \r\n'
+        f'"Payment","Completed","30.00","{A}",\r\n"Refund","Completed","-30.00","{A}",\r\n'
+    )
+    assert read(text) == {A: state}
+
+
+def test_refunds_may_be_in_a_second_file_and_files_may_overlap(read):
+    payments = f"Description,Status\n{A}-prepare,succeeded\n{B}-prepare,succeeded\n"
+    refunds = f"Description,Status\n{A}-rollback-0a1b2c3d,succeeded\n"
+    assert read(payments + payments, payments, refunds) == {A: "refunded", B: "paid"}
+
+
+def test_a_local_export_needs_only_its_names(read):
+    text = (
+        "Kontoauszug für März\n\nZweck;Zustand;Betrag\n"
+        f'"Bestellung ""7""; {A.upper()[:32]}-charge.";Gebucht;1.200,50\nAuszahlung;?;-5\n'
+    )
+    names = [(Column.REFERENCE, "zweck"), (Column.STATUS, "Zustand"), (Column.AMOUNT, "Betrag")]
+    form = ExportFormat(columns=names, statuses=[("gebucht", PaymentState.PAID)])
+    assert read(text, form=form, encoding="cp1252") == {A: "paid"}
+
+
+def test_a_file_without_statuses_may_be_stated_to_list_only_payments(read):
+    form = ExportFormat(statuses=[("", PaymentState.PAID)])
+    assert read(f"reference\n{A}\n", form=form) == {A: "paid"}
+
+
+def test_a_reference_without_its_step_is_unclear(read):
+    assert read(f"Description,Status\n{A[:32]},Paid\n") == {A[:32]: "unclear"}
+
+
+def test_a_file_may_have_only_a_header(read):
+    assert read("Description,Status\n") == {}
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("", "the file is empty"),
+        ("id,Status\n1,Paid\n", "--column reference=NAME; the columns are 'id', 'Status'"),
+        (f"Description\n{A}\n", "--column status=NAME"),
+        (f"Reference,Status\n{A},Paid\n", "no file has the column 'Description'"),
+        (f"Description,Status,Record Type\n{A},Paid,x\n", "'Status' and 'Record Type'"),
+        (f"Description,Status\n{A},Chargeback\n", "'Chargeback' (line 2)"),
+        (f"Description,Status\n{'c' * 38},Paid\n", "no row has a call.reference"),
+        (f"Description,Status\n{A},Paid\n{B}", "line 3: 1 cells"),
+        (f"Description,Status\n{A} {B},Paid\n", "line 2 has several references"),
+        (f"Description,Status,Amount\n{A},Paid,(30)\n", "'(30)' is not an amount"),
+        (f"Description;Status;Amount\n{A};Paid;1.200\n", "--decimal"),
+    ],
+)
+def test_a_file_that_could_be_misread_is_refused_with_the_cause(read, text, cause):
+    with pytest.raises(DefiniteError) as raised:
+        read(text)
+    assert cause in raised.value.message
