@@ -111,7 +111,7 @@ def delays(protocol: TwoPhaseCommit, txn: Transaction, progress: StepProgress) -
     lost_run = txn.lost_run
     if lost_run.is_in_doubt:
         staged_ms = flow_of(txn).records.stages[-1].at_ms
-        lost_since_ms = protocol.call.lost_since_ms or txn.begun.began_ms
+        lost_since_ms = lost_run.run_ms or protocol.call.lost_since_ms or txn.begun.began_ms
         lost_run.earliest_call_ms = min(staged_ms, lost_since_ms)
     # Work that the log itself begins again is in doubt from its start.
     is_known = lost_run.has_no_receipt or lost_run.may_call_again or txn.begun.due_ms

@@ -22,8 +22,9 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     finding: tuple[str, ...] = ()
     served: tuple[str, ...] = ()
     earlier_steps: frozenset[str] = frozenset()
-    # See `StoredTransaction.loss_ms`.
+    # See `StoredTransaction.loss_ms` and `lost_run_ms`.
     loss_ms: int = 0
+    run_ms: int = 0
     # The services whose databases answer the transaction's steps from the receipt of the lost run.
     replaying: frozenset[str] = frozenset()
     # Whether the operator's latest action said that no provider has served the order.
@@ -41,6 +42,7 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
         self.note_served(stored.served or ())
         self.is_in_doubt = is_in_doubt
         self.loss_ms = stored.loss_ms
+        self.run_ms = stored.lost_run_ms
         self.needs_finding = needs_finding(stored)
 
     def note_served(self, finding: tuple[str, ...]) -> None:
@@ -60,7 +62,7 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     def called_ms(self, step: str, lost_since_ms: int) -> int:
         """Return how early the lost run may have made a step's call; 0 if it was not served."""
         may_be_served = step in self.served if self.served else self.is_in_doubt
-        return (self.earliest_call_ms or lost_since_ms) if may_be_served else 0
+        return (self.earliest_call_ms or self.run_ms or lost_since_ms) if may_be_served else 0
 
     def evidence(self, run_state: RunState) -> Evidence:
         if not self.is_in_doubt:
