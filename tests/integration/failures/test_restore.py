@@ -87,6 +87,7 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         billing.ask(*found["parked"][1]["if_served"]["command"].split()[1:])
         assert billing.ask("acts")["acts"][0]["served"] == ["charge"]
         assert client.lookup(key=ticks[1]).outcome(WAIT_S).committed
+        assert billing.ask("reconcile", "--close")["closed"]
         until(lambda: billing.ask("status")["healthy"], True)
         billing.days_ahead = 3
         until(lambda: len(keys(client, flow="fee", state="committed")), 2)
