@@ -19,6 +19,7 @@ from raytx.actors.runtime.handlers.operation import Call
 from raytx.admin.data.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
 from raytx.admin.data.reconcile import DoubtfulWork, reconciliation, unfinished_work
 from raytx.admin.deployed import open_log
+from raytx.orchestrator.core.policy.lost_requests import awaits_close
 from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
@@ -374,6 +375,15 @@ class _Reconciler:
                 if command.startswith("raytx retry"):
                     self._run(command)
         self._checks_sleepers = False
+        if not found.parked:
+            self._continue_later_runs(place)
+
+    def _continue_later_runs(self, place: SimulatedPlace) -> None:
+        """Do what a close does, even if this operator never closes the loss."""
+        loss_ms = max((loss.at_ms for loss in place.losses()), default=0)
+        for txn, stored in self._cluster.stores.read_log().held().items():
+            if stored.parked and stored.decided is None and awaits_close(stored.begun, loss_ms):
+                self._run(f"raytx retry {txn} --not-served")
 
     def _has_work(self) -> bool:
         """Whether work is parked, and the earlier commands and parkings have reached the log."""
