@@ -319,7 +319,7 @@ def describe(tally: Tally, in_flight: int, total: int | None, recovered: int) ->
         p50 = second.percentile_ms(50)
         p99 = second.percentile_ms(99)
         parts[0] += f": {second.outcomes.total():,}/s"
-        parts.append(f"p50 {p50:,.1f} p99 {p99:,.1f} ms")
+        parts += [] if p50 is None else [f"p50 {p50:,.1f} p99 {p99:,.1f} ms"]
     codes = ", ".join(
         f"{code} {number:,}" for code, number in counts.aborted_by_code.most_common(CODES_SHOWN)
     )

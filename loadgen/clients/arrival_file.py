@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import shlex
 from array import array
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -54,16 +55,25 @@ def read_recorded(path: Path, form: TableFormat) -> Recorded:
         TableError: The message names the row or the ambiguity. Any of `READ_ERRORS` may also be
             raised.
     """
-    names = {*_TIMES, *_COUNTS, *map(plain_name, form.columns.values())}
-    with open_table(path, form, names) as table:
-        return _read(_with_header(table, names), form)
+    with open_table(path, form, partial(_is_header, form)) as table:
+        return _read(_with_header(table, form), form)
 
 
-def _with_header(table: Table, names: Collection[str]) -> Table:
+def _is_header(form: TableFormat, cells: Sequence[str]) -> bool:
+    names = [name for name in map(plain_name, cells) if name]
+    if chosen := [form.columns[role] for role in (TIME, COUNT) if role in form.columns]:
+        return all(plain_name(name) in names for name in chosen)
+    # A row of data has a time, and may also have a value such as `t` or `AT`.
+    if any(name[0].isdigit() for name in names):
+        return False
+    return not _TIMES.isdisjoint(names) or (len(names) > 1 and not _COUNTS.isdisjoint(names))
+
+
+def _with_header(table: Table, form: TableFormat) -> Table:
     """Give a name to a single column that begins with a time instead of a name."""
     header = table.header
-    first = plain_name("".join(header.cells))
-    if len(header.cells) != 1 or first in names or not any(map(str.isdigit, first)):
+    has_digit = any(map(str.isdigit, "".join(header.cells)))
+    if len(header.cells) != 1 or _is_header(form, header.cells) or not has_digit:
         return table
     return Table(header._replace(cells=[TIME]), chain([header], table.rows), table.numbers)
 
@@ -83,7 +93,8 @@ def _read(table: Table, form: TableFormat) -> Recorded:
     for line, cells, problem in chain([first], table.rows):
         if problem:
             raise TableError(f"row {line}: {problem}")
-        time = " ".join([cells[at].strip() for at in time_at])
+        parts = [cells[at].strip() for at in time_at]
+        time = " ".join(parts) if len(parts) > 1 else parts[0]
         try:
             read_time = read_time or _time_reader(names[time_at[0]], time, table.numbers, form)
             starts_ns.append(read_time(time))

@@ -70,9 +70,9 @@ class Second:
     offered: int = 0
     became: Counter[Answer] = field(default_factory=Counter)
 
-    def percentile_ms(self, percent: float) -> float:
-        """Return a percentile of the second's latencies in ms; 0 if there were none."""
-        return _percentile_ms(self.latencies_us, percent)
+    def percentile_ms(self, percent: float) -> float | None:
+        """Return a percentile of the second's latencies in ms, unless there were none."""
+        return _percentile_ms(self.latencies_us, percent) if self.latencies_us else None
 
 
 @dataclass

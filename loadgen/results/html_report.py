@@ -14,12 +14,13 @@ from functools import partial
 from html import escape
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from hdrh.histogram import HdrHistogram
 
-from raytx.admin.number_text import plain_number
+from raytx.admin.number_text import plain_number, plural
 from raytx.loadgen.results.schema import LoadResult, SecondResult
+from raytx.loadgen.results.sweep import Sweep, describe_run
 from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.extras import install_extra
 
@@ -78,6 +79,7 @@ svg{{width:100%;height:auto}}
 </html>
 """
 
+Data = TypeVar("Data")
 Plot = Callable[["Axes", LoadResult], None]
 
 
@@ -92,36 +94,69 @@ def check_library() -> None:
         ) from None
 
 
-def write_report(result: LoadResult, path: Path) -> None:
-    """Write or replace the page; raise E_INVALID_INPUT if the file cannot be written."""
+def write_report(results: Sequence[LoadResult], path: Path) -> None:
+    """Write or replace the page of one run or of a sweep; raise E_INVALID_INPUT if that fails."""
     check_library()
-    plots = "".join(
-        f"<figure><h2>{escape(title)}</h2>{_svg(plot, result)}</figure>"
-        for title, plot in _plots(result)
-    )
-    verdict = (
-        "audit ok, history ok"
-        if result.ok
-        else f"NOT OK: {'; '.join(result.wrong_outcomes) or 'see audit and notes'}"
-    )
-    where = _where(result)
+    first = results[0]
+    where = _where(first)
+    parts = _parts_of_run(first) if len(results) == 1 else _parts_of_sweep(Sweep(results))
+    common = [
+        (name, value)
+        for name, value in first.settings.items()
+        if value not in (None, False) and all(one.settings.get(name) == value for one in results)
+    ]
     page = PAGE.format(
-        title=escape(", ".join([f"raytx load {result.workload}", *where])),
-        heading=escape(f"Load test: {result.workload}"),
-        subtitle=escape(", ".join([*where, f"run {result.run}"])),
-        mood="" if result.ok else "bad",
-        verdict=escape(verdict),
-        notes="".join(f"<p>Note: {escape(note)}</p>\n" for note in result.notes),
-        tables=_table(_outcomes(result)) + _table(_speed(result)),
-        plots=plots,
-        settings=_table(
-            [(name, value) for name, value in result.settings.items() if value not in (None, False)]
+        title=escape(", ".join([f"raytx load {first.workload}", *where])),
+        heading=escape(", ".join(filter(None, (f"Load test: {first.workload}", parts.load)))),
+        subtitle=escape(", ".join(where if len(results) > 1 else [*where, f"run {first.run}"])),
+        mood="" if all(result.ok for result in results) else "bad",
+        verdict=escape(parts.verdict),
+        notes="".join(f"<p>Note: {escape(note)}</p>\n" for note in parts.notes),
+        tables=parts.tables,
+        plots="".join(
+            f"<figure><h2>{escape(title)}</h2>{svg}</figure>" for title, svg in parts.plots
         ),
+        settings=_table(common),
     )
     try:
         path.write_text(page, encoding="utf-8")
     except OSError as error:
         raise invalid_input(f"--report: {path} cannot be written: {error.strerror}") from None
+
+
+class _Parts(NamedTuple):
+    """`tables` is HTML, and each plot is a title with its SVG."""
+
+    load: str
+    verdict: str
+    notes: Sequence[str]
+    tables: str
+    plots: Sequence[tuple[str, str]]
+
+
+def _parts_of_run(result: LoadResult) -> _Parts:
+    failure = f"NOT OK: {'; '.join(result.wrong_outcomes) or 'see audit and notes'}"
+    return _Parts(
+        describe_run(result),
+        "audit ok, history ok" if result.ok else failure,
+        result.notes,
+        _table(_outcomes(result)) + _table(_speed(result)),
+        [(title, _svg(plot, result)) for title, plot in _plots(result)],
+    )
+
+
+def _parts_of_sweep(sweep: Sweep) -> _Parts:
+    rows = sweep.rows()
+    head = "".join(f"<th>{escape(name)}</th>" for name in rows[0])
+    cells = ("".join(f"<td>{escape(cell)}</td>" for cell in row.values()) for row in rows)
+    table = "".join(f"<tr>{row}</tr>" for row in (head, *cells))
+    plots = [
+        (f"Latency ({name}) against throughput", _svg(partial(_curves, name), sweep))
+        for name in ("p50", "p99")
+    ]
+    return _Parts(
+        f"{len(rows)} runs", sweep.verdict, sweep.notes(), f"<table>{table}</table>", plots
+    )
 
 
 def _where(result: LoadResult) -> list[str]:
@@ -183,7 +218,7 @@ def _plots(result: LoadResult) -> list[tuple[str, Plot]]:
     return [(title, plot) for title, plot, has_data in plots if has_data]
 
 
-def _svg(plot: Plot, result: LoadResult) -> str:
+def _svg(plot: Callable[[Axes, Data], None], result: Data) -> str:
     from matplotlib import style  # noqa: PLC0415 - see check_library
     from matplotlib.figure import Figure  # noqa: PLC0415
 
@@ -277,7 +312,7 @@ def _latency(axes: Axes, result: LoadResult) -> None:
     times = _times(axes, result, "ms")
     drawn: list[float] = []
     for name, width, opacity in (("max", 8.0, 0.3), ("p99", 3.5, 1.0), ("p50", 1.2, 1.0)):
-        values = _steps(result, lambda second: getattr(second, f"{name}_ms") or None)  # noqa: B023 - called at once
+        values = _steps(result, attrgetter(f"{name}_ms"))
         drawn += [value for value in values if value > 0]
         axes.step(times, values, where="post", label=name, linewidth=width, alpha=opacity)
     if drawn:
@@ -351,6 +386,23 @@ def _capacity(axes: Axes, result: LoadResult) -> None:
     axes.set_xlabel("arrivals/s")
     axes.set_ylabel("p99 ms")
     _legend(axes)
+
+
+def _curves(percentile: str, axes: Axes, sweep: Sweep) -> None:
+    """Draw one line for each number of shards. The first line's points name their load."""
+    measured = [run for run in sweep.runs if run.latency_ms[percentile]]
+    for index, shards in enumerate(dict.fromkeys(run.shards for run in measured)):
+        runs = [run for run in measured if run.shards == shards]
+        points = [(run.orders_per_s, run.latency_ms[percentile]) for run in runs]
+        axes.plot(*zip(*points, strict=True), "o-", label=plural(shards or 0, "shard"))
+        for run, point in zip(runs, points, strict=True) if index == 0 else ():
+            axes.annotate(run.load, point, (5, -11), textcoords="offset points", fontsize=8)
+    axes.set_xlabel("orders/s")
+    axes.set_ylabel(f"{percentile} ms")
+    if measured:
+        axes.set_xlim(0, 1.3 * max(1, *(run.orders_per_s for run in measured)))
+        _log_scale(axes, [run.latency_ms[percentile] for run in measured])
+        _legend(axes)
 
 
 def _bars(axes: Axes, bars: Sequence[tuple[str, float, str]], label: str) -> None:

@@ -3,11 +3,20 @@
 import json
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from hdrh.histogram import HdrHistogram
-from pydantic import BaseModel, ConfigDict, StrictFloat, ValidationError, field_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    StrictFloat,
+    StrictInt,
+    ValidationError,
+    field_validator,
+)
 
+from raytx.admin.number_text import plain_number
 from raytx.orchestrator.definitions.definition import describe
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
@@ -32,7 +41,7 @@ class SecondResult(_Part):
 
     `offered` is 0 in a closed loop. `busy` is the fraction of the machine's processors that were in
     use. Both `cpu_share` and `busy` cover the whole second. If the CPU usage is unknown,
-    `cpu_share` is empty and `busy` is null.
+    `cpu_share` is empty and `busy` is null. So are the latencies of a second without outcomes.
     """
 
     at_s: int
@@ -42,9 +51,9 @@ class SecondResult(_Part):
     rejected: int
     unknown: int
     in_flight: int
-    p50_ms: float
-    p99_ms: float
-    max_ms: float
+    p50_ms: float | None
+    p99_ms: float | None
+    max_ms: float | None
     # The number of processors that each role used.
     cpu_share: dict[str, float]
     busy: float | None
@@ -133,31 +142,59 @@ class LoadResult(_Part):
     # The fields of a `Bottleneck`; None in older results.
     limit: dict[str, Any] | None = None
 
-    @classmethod
-    def read(cls, path: Path) -> Self:
-        """Read a result from a file that `--json` or `--save` wrote.
+    @property
+    def shards(self) -> int | None:
+        shards: int | None = self.settings.get("deployment", {}).get("shards")
+        return shards
 
-        Raises:
-            DefiniteError: E_INVALID_INPUT when the file is not a result, or has a schema that this
-                version does not know.
-        """
-        plain = _read_json(path)
-        try:
-            version = _Version.model_validate(plain).schema_version
-            if version != RESULT_SCHEMA:
-                raise _invalid(
-                    path, f"has schema {version}, but this version supports {RESULT_SCHEMA}"
-                )
-            found = cls.model_validate(plain)
-            _Interpreted.model_validate(plain)
-        except ValidationError as error:
-            raise _invalid(path, f"is not a result of raytx load: {describe(error)}") from None
-        return found
+    @property
+    def load(self) -> str:
+        """The rate of an open loop, or else the number of orders in flight."""
+        if rate := self.settings.get("rate_per_s"):
+            return f"{plain_number(rate, 6)} a second"
+        concurrency = self.settings.get("concurrency")
+        return f"{concurrency:,} in flight" if concurrency else ""
+
+
+class _Sweep(BaseModel):
+    runs: list[dict[str, Any]] = Field(min_length=1)
+
+
+def read_results(path: Path) -> list[LoadResult]:
+    """Read the result, or the results of a sweep, that `--json` or `--save` wrote.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT when the file is not a result, or has a schema that this
+            version does not know.
+    """
+    plain = _read_json(path)
+    try:
+        version = _Version.model_validate(plain).schema_version
+        if version != RESULT_SCHEMA:
+            raise _invalid(path, f"has schema {version}, but this version supports {RESULT_SCHEMA}")
+        runs = _Sweep.model_validate(plain).runs if "runs" in plain else [plain]
+        found = [LoadResult.model_validate(run) for run in runs]
+        for run in runs:
+            _Interpreted.model_validate(run)
+    except ValidationError as error:
+        raise _invalid(path, f"is not a result of raytx load: {describe(error)}") from None
+    return found
+
+
+class _InterpretedLatency(BaseModel):
+    p50: float
+    p99: float
+
+
+class _InterpretedDeployment(BaseModel):
+    shards: StrictInt | None = None
 
 
 class _InterpretedSettings(BaseModel):
     warm_up_s: StrictFloat | None = None
-    deployment: dict[str, Any] = {}
+    concurrency: StrictInt | None = None
+    rate_per_s: StrictFloat | None = None
+    deployment: _InterpretedDeployment = _InterpretedDeployment()
 
 
 class _Interpreted(BaseModel):
@@ -165,6 +202,7 @@ class _Interpreted(BaseModel):
 
     settings: _InterpretedSettings
     latency_histogram: str
+    latency_ms: _InterpretedLatency
     began_at: str = ""
 
     @field_validator("latency_histogram")

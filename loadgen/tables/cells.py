@@ -7,7 +7,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal, InvalidOperation
 from enum import StrEnum
-from typing import Final
+from typing import Final, Self
 
 from raytx.orchestrator.values.time_forms import read_iso
 
@@ -56,8 +56,17 @@ class AmbiguousError(ValueError):
     """A cell has two meanings; the message names the option that settles it."""
 
 
+class NumericCell(str):
+    """The text of a workbook's numeric cell, whose decimal mark is always a point."""
+
+    __slots__ = ()
+
+    def strip(self, _: str | None = None, /) -> Self:
+        return self
+
+
 class Numbers:
-    """Reads the numbers of one table, which all have the same decimal mark.
+    """Reads the numbers of one table. All that are saved as text have the same decimal mark.
 
     Unless `mark` is given, the first number that fits only one mark settles it. With
     `point_is_usual`, as in a comma-separated file, 1.234 settles it too.
@@ -69,6 +78,8 @@ class Numbers:
 
     def read(self, text: str) -> Decimal | None:
         """Return the number in a cell, or None if it has none; raise `AmbiguousError` if two."""
+        if isinstance(text, NumericCell):
+            return _decimal(text, DecimalMark.POINT)
         if self._mark is not None:
             return _decimal(text, self._mark)
         point = _decimal(text, DecimalMark.POINT)

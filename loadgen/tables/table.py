@@ -7,16 +7,16 @@ import io
 import lzma
 import zipfile
 import zlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raytx.loadgen.tables.cells import DecimalMark, Numbers, TimeUnit
+from raytx.loadgen.tables.cells import DecimalMark, Numbers, NumericCell, TimeUnit
 from raytx.orchestrator.values.text_files import compression_of, decompressed, encoding_of
 
 LINE_CHARS_MAX: Final = 1024 * 1024
@@ -71,9 +71,13 @@ class Table(NamedTuple):
     numbers: Numbers
 
 
+# Tells from a row's cells whether it has the columns that a reader needs.
+IsHeader = Callable[[Sequence[str]], bool]
+
+
 @contextmanager
-def open_table(path: Path, form: TableFormat, names: Collection[str]) -> Iterator[Table]:
-    """Open the table whose header has the most of the column `names`, given as `plain_name`s.
+def open_table(path: Path, form: TableFormat, is_header: IsHeader) -> Iterator[Table]:
+    """Open the table below the first header. Without one, the first row that has cells is used.
 
     Raises:
         TableError: The file is not a table. Any of `READ_ERRORS` may also be raised.
@@ -82,12 +86,12 @@ def open_table(path: Path, form: TableFormat, names: Collection[str]) -> Iterato
         head = file.peek(_MAGIC_BYTES)
         compression = compression_of(head)
         if compression == "zip" or head.startswith(_XLS):
-            yield _sheet_table(_whole(file), form, names)
+            yield _sheet_table(_whole(file), form, is_header)
         elif compression:
             raise TableError(f"it is compressed with {compression}: unpack it")
         else:
             with _as_text(file, form.encoding or encoding_of(head)) as text:
-                yield _csv_table(_lines_of(text), form, names)
+                yield _csv_table(_lines_of(text), form, is_header)
 
 
 def plain_name(name: str) -> str:
@@ -95,17 +99,19 @@ def plain_name(name: str) -> str:
     return "".join(filter(str.isalnum, name.casefold()))
 
 
-def _rank(header: TableRow, names: Collection[str]) -> tuple[int, int]:
-    """Rank a possible header by its known names, and then by its width."""
-    filled = [plain_name(cell) for cell in header.cells if cell.strip()]
-    return len({name for name in filled if name in names}), len(filled)
+def _is_empty(row: TableRow) -> bool:
+    return not row.problem and not any(map(str.strip, row.cells))
+
+
+def _head(rows: Iterable[TableRow]) -> list[TableRow]:
+    return list(islice((row for row in rows if not _is_empty(row)), HEAD_LINES))
 
 
 def _below(header: TableRow, rows: Iterable[TableRow]) -> Iterator[TableRow]:
     width = len(header.cells)
-    for row in rows:
+    for row in dropwhile(lambda row: row.line <= header.line, rows):
         line, cells, problem = row
-        if not problem and not any(map(str.strip, cells)):
+        if _is_empty(row):
             continue
         if problem or len(cells) == width:
             yield row
@@ -135,39 +141,36 @@ def _lines_of(text: io.TextIOWrapper) -> Iterator[str]:
         yield line
 
 
-def _csv_table(lines: Iterator[str], form: TableFormat, names: Collection[str]) -> Table:
-    head = list(islice(lines, HEAD_LINES)) or [""]
-    headers = (
-        (next(_csv_rows([line], separator, number)), separator)
-        for number, line in enumerate(head, 1)
-        for separator in _SEPARATORS
-    )
-    header, separator = max(headers, key=lambda found: _rank(found[0], names))
-    rows = _csv_rows(chain(head[header.line :], lines), separator, header.line + 1)
+def _csv_table(lines: Iterator[str], form: TableFormat, is_header: IsHeader) -> Table:
+    head = list(islice(lines, HEAD_LINES))
+    readings = [(row, mark) for mark in _SEPARATORS for row in _head(_csv_rows(head, mark))]
+    # A line has only one cell unless it is split at the file's separator.
+    readings.sort(key=lambda found: (found[0].line, -len(found[0].cells)))
+    headers = (found for found in readings if is_header(found[0].cells))
+    header, separator = next(chain(headers, readings), (TableRow(1, ()), ","))
+    rows = _csv_rows(chain(head, lines), separator, is_whole=True)
     numbers = Numbers(form.decimal, point_is_usual=separator == ",")
     return Table(header, _below(header, rows), numbers)
 
 
-def _csv_rows(lines: Iterable[str], separator: str, first: int) -> Iterator[TableRow]:
-    """Yield the rows of a text, numbering its lines from `first`."""
+def _csv_rows(
+    lines: Iterable[str], separator: str, *, is_whole: bool = False
+) -> Iterator[TableRow]:
     reader = csv.reader(lines, delimiter=separator, strict=True, skipinitialspace=True)
     while True:
-        line = first + reader.line_num
+        line = reader.line_num + 1
         try:
-            row = TableRow(line, next(reader))
+            yield TableRow(line, next(reader))
         except StopIteration:
             return
         except csv.Error as error:
-            row = TableRow(line, (), f"not CSV ({error}): check its quotation marks")
-        # Skipping this row would lose the rows that a stray quotation mark has made part of it.
-        if first + reader.line_num > line + 1 and _contains_rows(row, separator):
-            raise TableError(f"line {line} has a quotation mark that is never closed")
-        yield row
-
-
-def _contains_rows(row: TableRow, separator: str) -> bool:
-    separators = len(row.cells) - 1
-    return bool(row.problem) or any(cell.count(separator) >= separators for cell in row.cells)
+            # Skipping this row would lose the lines that its quotation mark has made part of it.
+            if is_whole and reader.line_num > line:
+                raise TableError(
+                    f"line {line} has a quotation mark that is never closed: {error} in line "
+                    f"{reader.line_num}"
+                ) from None
+            yield TableRow(line, (), f"not CSV ({error}): check its quotation marks")
 
 
 def _whole(file: io.BufferedReader) -> io.BytesIO:
@@ -194,26 +197,20 @@ def _unzipped(file: io.BufferedReader) -> io.BufferedReader:
     return io.BufferedReader(inner)
 
 
-def _sheet_table(data: io.BytesIO, form: TableFormat, names: Collection[str]) -> Table:
-    sheets = _sheets(data, form.sheet)
-    headers = {
-        name: max(
-            islice(_sheet_rows(sheet), HEAD_LINES),
-            key=partial(_rank, names=names),
-            default=TableRow(1, ()),
-        )
-        for name, sheet in sheets.items()
-        if sheet.height
-    }
-    known = {name: _rank(header, names)[0] for name, header in headers.items()}
-    best = [name for name in known if known[name] == max(known.values())]
-    if not best:
+def _sheet_table(data: io.BytesIO, form: TableFormat, is_header: IsHeader) -> Table:
+    sheets = {name: sheet for name, sheet in _sheets(data, form.sheet).items() if sheet.height}
+    heads = {name: _head(_sheet_rows(sheet)) for name, sheet in sheets.items()}
+    headers = {name: [row for row in head if is_header(row.cells)] for name, head in heads.items()}
+    found = {name: rows[0] for name, rows in headers.items() if rows}
+    found = found or {name: head[0] for name, head in heads.items() if head}
+    if not found:
         raise TableError("it is empty")
-    if len(best) > 1:
-        raise TableError(f"it has the sheets {', '.join(map(repr, best))}: choose one with --sheet")
-    header = headers[best[0]]
-    rows = (row for row in _sheet_rows(sheets[best[0]]) if row.line > header.line)
-    return Table(header, _below(header, rows), Numbers(form.decimal, point_is_usual=True))
+    if len(found) > 1:
+        names = ", ".join(map(repr, found))
+        raise TableError(f"it has the sheets {names}: choose one with --sheet")
+    ((name, header),) = found.items()
+    rows = _below(header, _sheet_rows(sheets[name]))
+    return Table(header, rows, Numbers(form.decimal, point_is_usual=True))
 
 
 def _sheets(data: io.BytesIO, wanted: str | None) -> dict[str, Any]:
@@ -248,17 +245,13 @@ def _sheets(data: io.BytesIO, wanted: str | None) -> dict[str, Any]:
 
 
 def _sheet_rows(sheet: Any) -> Iterator[TableRow]:
-    for number, cells in enumerate(sheet.iter_rows(), sheet.start[0] + 1):
+    for number, cells in enumerate(sheet.iter_rows(), 1):
         yield TableRow(number, [_text(cell) for cell in cells])
 
 
 def _text(cell: Any) -> str:
     if isinstance(cell, float):
-        if cell.is_integer():
-            return str(int(cell))
-        # Add a fourth decimal, so that 1.234 cannot be misread as 1234 if the table's numbers that
-        # were saved as text have a decimal comma.
-        return repr(cell) if "e" in repr(cell) else f"{cell!r}0"
+        return NumericCell(int(cell) if cell.is_integer() else cell)
     if isinstance(cell, datetime):
         # Round to milliseconds, because spreadsheets store times as fractions of days and are
         # therefore off by some microseconds.

@@ -15,8 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import ROUND_HALF_EVEN, Decimal
 from enum import StrEnum
-from functools import lru_cache
-from itertools import chain
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -157,10 +156,9 @@ def read_trace(
             opened.
     """
     form = form or TableFormat()
-    names = set(map(plain_name, chain(COLUMNS, *COLUMNS.values(), form.columns.values())))
     sorter: _Sorter | None = None
     try:
-        with open_table(path, form, names) as table:
+        with open_table(path, form, partial(_is_header, form)) as table:
             sorter = _Sorter(table, _positions(table.header, form), skip_bad=skip_bad)
             for row in table.rows:
                 sorter.add(row)
@@ -175,6 +173,10 @@ def read_trace(
         where = f"after row {rows}" if rows else "from its start"
         raise invalid_input(f"trace: {path} cannot be read {where}: {error}") from None
     return sorter.trace
+
+
+def _is_header(form: TableFormat, cells: Sequence[str]) -> bool:
+    return all(_position(cells, name, form.columns.get(name)) >= 0 for name in _REQUIRED)
 
 
 def _positions(header: TableRow, form: TableFormat) -> list[int]:
@@ -352,8 +354,9 @@ class _Cells:
 
     def __init__(self, numbers: Numbers) -> None:
         self._numbers = numbers
-        self.quantity = lru_cache(_CACHE)(self._quantity)
-        self.pence = lru_cache(_CACHE)(self._pence)
+        # A numeric cell and a text with the same digits may be different numbers.
+        self.quantity = lru_cache(_CACHE, typed=True)(self._quantity)
+        self.pence = lru_cache(_CACHE, typed=True)(self._pence)
 
     def _quantity(self, text: str) -> int:
         number = self._number("Quantity", text)

@@ -6,10 +6,13 @@ import json
 import os
 import re
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
+from functools import partial
+from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 from rich.console import Console
@@ -29,7 +32,9 @@ from raytx.orchestrator.errors import config_error, invalid_input
 
 if TYPE_CHECKING:
     from raytx.loadgen.load_plan import LoadPlan
+    from raytx.loadgen.results.schema import LoadResult
     from raytx.loadgen.results.summary import Summary
+    from raytx.loadgen.results.sweep import Sweep
 
 load_cli = typer.Typer(
     invoke_without_command=True,
@@ -40,10 +45,14 @@ DURATION_S = 10.0
 BOUND_MS = 100.0
 STEP_WARM_UP_S = 1.0
 _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
+_THOUSANDS = re.compile(r"0[0-9]{2}")
+CONCURRENCY_MAX = 100_000
+SHARDS_MAX = 64
+Number = TypeVar("Number", int, float)
 TABLES = "Format of --trace and --arrivals"
 # These options are passed to `LoadPlan` unchanged.
 _UNPARSED = (
-    *("data", "workload", "serializable", "orders", "concurrency", "processes", "shards"),
+    *("data", "workload", "serializable", "orders", "processes"),
     *("transport", "seed", "trace", "returns", "skip_bad", "history", "watch", "chaos"),
     "in_process",
 )
@@ -58,7 +67,8 @@ KeptData = Annotated[
         help="Data directory or postgresql:// URL, which is kept; default: a temporary one.",
     ),
 ]
-Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save or --json.")]
+_RESULT_HELP = "A file from --save or --json."
+Result = Annotated[Path, typer.Argument(metavar="FILE", help=_RESULT_HELP)]
 
 
 # Typer reads the options from the fields, and runs the command by calling the class.
@@ -66,6 +76,8 @@ Result = Annotated[Path, typer.Argument(metavar="FILE", help="A file from --save
 @dataclass(frozen=True, kw_only=True)
 class LoadCommand:
     """Place orders under load, audit the stores and check the history; exit 0 if all checks pass.
+
+    A list for --concurrency, --rate or --shards makes a sweep, with one run for each combination.
 
     Example: raytx load --orders 5000 --concurrency 64
     """
@@ -80,21 +92,23 @@ class LoadCommand:
         Option(min=1, help="Number of orders; default: the whole trace, else 10,000 generated."),
     ] = None
     concurrency: Annotated[
-        int, Option(min=1, max=100_000, help="Orders in flight in a closed loop.")
-    ] = 256
+        str, Option(metavar="N,...", help="Orders in flight in a closed loop.")
+    ] = "256"
     rate: Annotated[
-        float | None,
-        Option(metavar="R", help="Open loop: R orders a second; refused orders are not retried."),
+        str | None,
+        Option(
+            metavar="R,...", help="Open loop: R orders a second; refused orders are not retried."
+        ),
     ] = None
     duration: Annotated[
         float | None,
-        Option(metavar="S", help="Place orders for S seconds; default with --rate: 10."),
+        Option(metavar="S", help="Place orders for S seconds; default with --rate or a sweep: 10."),
     ] = None
     warm_up: Annotated[
         float | None,
         Option(
             metavar="S",
-            help="Unmeasured seconds before --duration; default with --find-capacity: 1.",
+            help="Unmeasured seconds before --duration; default with a search or a sweep: 1.",
         ),
     ] = None
     arrivals: Annotated[
@@ -111,7 +125,7 @@ class LoadCommand:
         Option(metavar="MS", min=0.1, help="Latency limit of --find-capacity; default: 100."),
     ] = None
     shards: Annotated[
-        int | None, Option(min=1, max=64, help="Shards of an embedded deployment.")
+        str | None, Option(metavar="N,...", help="Shards of an embedded deployment.")
     ] = None
     transport: Annotated[
         Transport | None, Option(help="How the deployment's processes call each other.")
@@ -214,22 +228,56 @@ class LoadCommand:
         if self.context.invoked_subcommand is not None:
             return
         with report_errors(as_json=self.as_json), reserve_stdout():
+            self._check_outputs()
+            plans = self._plans()
+        if self.dry_run:
+            self._show_dry_run(plans)
+        elif len(plans) > 1:
+            self._sweep(plans)
+        else:
+            self._run(plans[0])
+
+    def _show_dry_run(self, plans: list[LoadPlan]) -> None:
+        with report_errors(as_json=self.as_json), reserve_stdout():
             # These imports keep --help fast, and need a package that raytx-slim leaves out.
-            from raytx.loadgen.load import run_load  # noqa: PLC0415
             from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
 
-            self._check_outputs()
-            plan = self._plan()
-            console = Console(emoji=False, stderr=True)
-            result = DryRun(prepare(plan)) if self.dry_run else run_load(plan, console)
+            if len(plans) > 1:
+                raise invalid_input("--dry-run shows a single run: give one value for each option")
+            result = DryRun(prepare(plans[0]))
+        show(result, as_json=self.as_json)
+
+    def _run(self, plan: LoadPlan) -> None:
+        with report_errors(as_json=self.as_json), reserve_stdout():
+            from raytx.loadgen.load import run_load  # noqa: PLC0415 - as above
+
+            summary = run_load(plan, Console(emoji=False, stderr=True))
+        raise typer.Exit(self._present(summary, [summary.result()]))
+
+    def _sweep(self, plans: list[LoadPlan]) -> None:
+        """The runs that have ended are shown and saved even if a later one is interrupted."""
+        runs: list[LoadResult] = []
+        try:
+            with report_errors(as_json=self.as_json), reserve_stdout():
+                from raytx.loadgen.results.sweep import Sweep  # noqa: PLC0415 - as above
+                from raytx.loadgen.sweep import run_sweep  # noqa: PLC0415
+
+                for result in run_sweep(plans, Console(emoji=False, stderr=True)):
+                    runs.append(result)  # noqa: PERF402 - the loop may end early
+        finally:
+            status = self._present(Sweep(runs), runs) if runs else EXIT_BAD
+        raise typer.Exit(status)
+
+    def _present(self, result: Summary | Sweep, runs: list[LoadResult]) -> int:
+        """Show the result, write the files, and return the exit status."""
         try:
             show(result, as_json=self.as_json)
         finally:
-            written = isinstance(result, DryRun) or self._write(result)
-        if not isinstance(result, DryRun):
-            if not result.ok:
-                raise typer.Exit(EXIT_BAD)
-            raise typer.Exit(0 if written else EXIT_WRONG_USE)
+            saved = self._write(self.save, partial(_save, result))
+            reported = self._write(self.report, partial(_report, runs))
+        if not result.ok:
+            return EXIT_BAD
+        return 0 if saved and reported else EXIT_WRONG_USE
 
     def _check_outputs(self) -> None:
         from raytx.loadgen.results.html_report import check_library  # noqa: PLC0415 - as above
@@ -240,26 +288,41 @@ class LoadCommand:
             raise invalid_input("--dry-run has no result to save: drop --save and --report")
         _check_writable(self.data, self.save, self.report)
 
-    def _plan(self) -> LoadPlan:
+    def _plans(self) -> list[LoadPlan]:
+        shards = parse_counts("--shards", self.shards, SHARDS_MAX)
+        concurrencies = parse_counts("--concurrency", self.concurrency, CONCURRENCY_MAX)
+        rates = parse_rates(self.rate)
+        if len(concurrencies) > 1 and (self.rate or self.arrivals):
+            raise invalid_input(
+                "--concurrency is for a closed loop: drop it, or --rate and --arrivals"
+            )
+        combinations = list(product(shards or [None], concurrencies, rates or [None]))
+        return [self._plan(*one, is_sweep=len(combinations) > 1) for one in combinations]
+
+    def _plan(
+        self, shards: int | None, concurrency: int, rate: float | None, *, is_sweep: bool
+    ) -> LoadPlan:
         from raytx.loadgen.load_plan import LoadPlan, app_for  # noqa: PLC0415 - as above
 
         table = self._table_format()
         bound_ms, warm_up_s = parse_search(self.p99_ms, self.warm_up, find=self.find_capacity)
+        duration_s = self.duration
+        # A fixed number of orders would take far longer at the lowest load than at the highest.
+        if is_sweep and not (self.orders or self.trace or self.arrivals):
+            duration_s = DURATION_S if self.duration is None else self.duration
+            warm_up_s = STEP_WARM_UP_S if self.warm_up is None else self.warm_up
         schedule = parse_arrivals(
-            self.rate,
-            self.duration,
-            self.seed,
-            warm_up_s=warm_up_s,
-            trace=self.arrivals,
-            table=table,
+            rate, duration_s, self.seed, warm_up_s=warm_up_s, trace=self.arrivals, table=table
         )
         chosen = app_to_run(self.data, self.app)
         return LoadPlan(
             **{name: getattr(self, name) for name in _UNPARSED},
             app=app_for(self.workload, self.data, chosen, serializable=self.serializable),
+            shards=shards,
+            concurrency=concurrency,
             arrivals=schedule,
             warm_up_s=warm_up_s,
-            duration_s=None if schedule else self.duration,
+            duration_s=None if schedule else duration_s,
             capacity_p99_ms=bound_ms,
             lines=parse_lines(self.lines),
             stock_share=parse_share(self.stock_share),
@@ -283,27 +346,29 @@ class LoadCommand:
             raise invalid_input(f"{options} describe a table: also give --trace or --arrivals")
         return table
 
-    def _write(self, summary: Summary) -> bool:
-        """Write each requested file even if another file fails; return whether all succeeded."""
-        written = True
-        for path, write in ((self.save, _save), (self.report, _report)):
-            try:
-                with report_errors(as_json=self.as_json):
-                    if path is not None:
-                        write(summary, path)
-            except typer.Exit:
-                written = False
-        return written
+    def _write(self, path: Path | None, write: Callable[[Path], None]) -> bool:
+        """Write a file if it was requested. Report a failure, and return False then."""
+        try:
+            with report_errors(as_json=self.as_json):
+                if path is not None:
+                    write(path)
+        except typer.Exit:
+            return False
+        return True
 
 
 @load_cli.command("compare")
-def compare_results(first: Result, second: Result, as_json: Json = False) -> None:  # noqa: FBT002
-    """Compare two results; each ratio is the second result's value divided by the first's."""
+def compare_results(
+    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help=_RESULT_HELP)],
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Compare results side by side, each with its ratios to the first."""
     with report_errors(as_json=as_json):
         from raytx.loadgen.results.compare import RunComparison  # noqa: PLC0415 - as above
-        from raytx.loadgen.results.schema import LoadResult  # noqa: PLC0415
+        from raytx.loadgen.results.schema import read_results  # noqa: PLC0415
 
-        comparison = RunComparison(LoadResult.read(first), LoadResult.read(second))
+        named = [(str(file), result) for file in files for result in read_results(file)]
+        comparison = RunComparison([one for _, one in named], [name for name, _ in named])
     show(comparison, as_json=as_json)
 
 
@@ -314,10 +379,9 @@ def report_result(
 ) -> None:
     """Write the HTML page with plots from a saved result."""
     with report_errors(as_json=False):
-        from raytx.loadgen.results.html_report import write_report  # noqa: PLC0415 - as above
-        from raytx.loadgen.results.schema import LoadResult  # noqa: PLC0415
+        from raytx.loadgen.results.schema import read_results  # noqa: PLC0415 - as above
 
-        write_report(LoadResult.read(result), page)
+        _report(read_results(result), page)
 
 
 def _check_writable(data: Path, save: Path | None, report: Path | None) -> None:
@@ -338,17 +402,17 @@ def _check_writable(data: Path, save: Path | None, report: Path | None) -> None:
             )
 
 
-def _save(summary: Summary, path: Path) -> None:
+def _save(summary: Summary | Sweep, path: Path) -> None:
     try:
         path.write_text(json.dumps(summary.to_json()) + "\n", encoding="utf-8")
     except OSError as error:
         raise invalid_input(f"--save: {path} cannot be written: {error.strerror}") from None
 
 
-def _report(summary: Summary, path: Path) -> None:
+def _report(runs: list[LoadResult], path: Path) -> None:
     from raytx.loadgen.results.html_report import write_report  # noqa: PLC0415 - as above
 
-    write_report(summary.result(), path)
+    write_report(runs, path)
 
 
 def show(content: Any, *, as_json: bool) -> None:
@@ -356,6 +420,31 @@ def show(content: Any, *, as_json: bool) -> None:
         typer.echo(json.dumps(content.to_json()))
     else:
         Console(emoji=False, file=sys.stdout).print(content.render())
+
+
+def parse_counts(option: str, text: str | None, most: int) -> list[int]:
+    counts = _parse_list(option, text, int, "1,16,64")
+    if not all(1 <= count <= most for count in counts):
+        raise invalid_input(f"{option} must be from 1 to {most}; got {text}")
+    return counts
+
+
+def parse_rates(text: str | None) -> list[float]:
+    return _parse_list("--rate", text, float, "100,250.5")
+
+
+def _parse_list(
+    option: str, text: str | None, read: Callable[[str], Number], example: str
+) -> list[Number]:
+    parts = [] if text is None else text.split(",")
+    if any(_THOUSANDS.fullmatch(part) for part in parts):
+        raise invalid_input(f"{option}: commas separate values, so write 1,000 as 1000")
+    try:
+        return list(dict.fromkeys(map(read, parts)))
+    except ValueError:
+        raise invalid_input(
+            f"{option}: {text!r} is neither a number nor a list such as {example}"
+        ) from None
 
 
 def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:

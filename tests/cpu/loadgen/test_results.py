@@ -23,9 +23,23 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.compare import RunComparison
-from raytx.loadgen.results.html_report import _capacity, _reasons, _svg, _utilisation, write_report
-from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult, RateResult
+from raytx.loadgen.results.html_report import (
+    _capacity,
+    _curves,
+    _reasons,
+    _svg,
+    _utilisation,
+    write_report,
+)
+from raytx.loadgen.results.schema import (
+    RESULT_SCHEMA,
+    CapacityResult,
+    LoadResult,
+    RateResult,
+    read_results,
+)
 from raytx.loadgen.results.summary import Summary, marks_of, seconds_of
+from raytx.loadgen.results.sweep import Sweep
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError
 
@@ -198,7 +212,7 @@ def test_a_file_that_is_not_a_result_is_refused(tmp_path, text, message):
     if text is not None:
         path.write_text(text)
     with pytest.raises(DefiniteError, match=message):
-        LoadResult.read(path)
+        read_results(path)[0]
 
 
 SAVED = summary(notes=["Zürich's <shop>"]).to_json()
@@ -226,7 +240,7 @@ def test_every_file_encoding_gives_the_same_result(tmp_path, mark, encoding):
     expected = LoadResult.model_validate_json(json.dumps(SAVED))
     for layout, text in LAYOUTS.items():
         path.write_bytes((mark + text).encode(encoding))
-        assert LoadResult.read(path) == expected, layout
+        assert read_results(path)[0] == expected, layout
 
 
 @pytest.mark.parametrize(
@@ -249,7 +263,7 @@ def test_a_damaged_result_is_refused_with_the_cause(tmp_path, content, cause):
     path = tmp_path / "result.json"
     path.write_bytes(content)
     with pytest.raises(DefiniteError, match=cause):
-        LoadResult.read(path)
+        read_results(path)[0]
 
 
 @pytest.mark.parametrize(("packer", "name"), [(gzip, "gzip"), (bz2, "bzip2"), (lzma, "xz")])
@@ -257,7 +271,7 @@ def test_a_compressed_result_is_reported_as_compressed(tmp_path, packer, name):
     path = tmp_path / "a.json"
     path.write_bytes(packer.compress(json.dumps(summary().to_json()).encode()))
     with pytest.raises(DefiniteError, match=f"compressed with {name}: unpack"):
-        LoadResult.read(path)
+        read_results(path)[0]
 
 
 @pytest.mark.parametrize(
@@ -274,20 +288,20 @@ def test_a_result_that_the_report_and_comparison_cannot_use_is_refused(tmp_path,
     path = tmp_path / "a.json"
     path.write_text(json.dumps(summary().to_json() | changed))
     with pytest.raises(DefiniteError, match=f"not a result of raytx load: {field}"):
-        LoadResult.read(path)
+        read_results(path)[0]
 
 
 def test_another_schema_is_refused(tmp_path):
     path = tmp_path / "a.json"
     path.write_text(json.dumps({**summary().to_json(), "schema_version": RESULT_SCHEMA + 1}))
     with pytest.raises(DefiniteError, match="this version supports"):
-        LoadResult.read(path)
+        read_results(path)[0]
     # The version is rejected regardless of the other fields.
     path.write_text(json.dumps({"schema_version": RESULT_SCHEMA + 1}))
     with pytest.raises(DefiniteError, match=f"has schema {RESULT_SCHEMA + 1}"):
-        LoadResult.read(path)
+        read_results(path)[0]
     path.write_text(json.dumps(summary().to_json()))
-    assert LoadResult.read(path) == result()
+    assert read_results(path)[0] == result()
 
 
 def test_fields_from_a_later_version_are_kept(tmp_path):
@@ -302,7 +316,7 @@ def test_fields_from_a_later_version_are_kept(tmp_path):
     ):
         part["later"] = 7
     path.write_text(json.dumps(plain))
-    found = LoadResult.read(path)
+    found = read_results(path)[0]
     for part in (found, found.seconds[0], found.marks[0], found.capacity, found.capacity.steps[0]):
         assert part.model_extra == {"later": 7}
 
@@ -310,7 +324,7 @@ def test_fields_from_a_later_version_are_kept(tmp_path):
 @pytest.mark.slow
 def test_the_report_page_is_self_contained_and_shows_the_run(tmp_path):
     path = tmp_path / "report.html"
-    write_report(result().model_copy(update={"machine": "build-3"}), path)
+    write_report([result().model_copy(update={"machine": "build-3"})], path)
     page = path.read_text()
     assert page.count("<svg") == 8
     assert "<title>raytx load retail, 2026-12-22 13:36 UTC+01:00, build-3 (" in page
@@ -340,12 +354,12 @@ def test_the_report_page_of_a_failed_run_says_so_and_escapes_its_text(tmp_path):
         "seconds": [],
         "capacity": None,
     }
-    write_report(LoadResult.model_validate(plain), path)
+    write_report([LoadResult.model_validate(plain)], path)
     assert "NOT OK: K &lt;b&gt;key&lt;/b&gt;" in path.read_text()
-    write_report(LoadResult.model_validate({**plain, "cpu_us_per_order": {}}), path)
+    write_report([LoadResult.model_validate({**plain, "cpu_us_per_order": {}})], path)
     assert "<th>CPU per order</th><td>none</td>" in path.read_text()
     with pytest.raises(DefiniteError, match="--report"):
-        write_report(result(), tmp_path / "none" / "report.html")
+        write_report([result()], tmp_path / "none" / "report.html")
 
 
 def test_compared_results_are_shown_as_ratios():
@@ -354,11 +368,11 @@ def test_compared_results_are_shown_as_ratios():
         settings={"workload": "retail", "concurrency": 8, "data": "y"},
     )
     faster.tally.ended_in_window = 6
-    compared = RunComparison(result(), LoadResult.model_validate(faster.to_json()))
+    compared = RunComparison([result(), faster.result()], ["a.json", "b.json"])
     figures = compared.to_json()["figures"]
-    assert figures["orders/s"] == {"first": 2.0, "second": 4.0, "ratio": 2.0}
-    assert figures["latency max ms"]["ratio"] == pytest.approx(0.5, rel=0.01)
-    assert figures["unknown of 100"]["ratio"] is None
+    assert figures["orders/s"] == {"values": [2.0, 4.0], "ratios": [1.0, 2.0]}
+    assert figures["latency max ms"]["ratios"][1] == pytest.approx(0.5, rel=0.01)
+    assert figures["unknown of 100"]["ratios"][1] is None
     assert compared.to_json()["differing_settings"] == {
         "concurrency": [4, 8],
         "warm_up_s": [0.5, None],
@@ -367,7 +381,56 @@ def test_compared_results_are_shown_as_ratios():
     with console.capture() as text:
         console.print(compared.render())
     assert "2.00" in text.get()
-    assert "differs: concurrency: 4 and 8" in text.get()
+    assert re.search("concurrency 4.*\n.*warm_up_s 0.5.*concurrency 8", text.get())
+
+
+def test_results_with_equal_settings_are_headed_by_their_files():
+    other = summary(settings={**summary().settings, "concurrency": 8}).result()
+    console = Console(width=200, record=True, file=io.StringIO())
+    console.print(RunComparison([result(), result(), other], ["old", "new", "more"]).render())
+    text = console.export_text()
+    assert [name for name in ("old", "new", "more") if name in text] == ["old", "new"]
+
+
+def test_a_sweep_has_a_line_for_each_number_of_shards(tmp_path):
+    runs = [
+        summary(settings={"concurrency": count, "deployment": {"shards": shards}}).result()
+        for shards in (1, 2)
+        for count in (1, 16, 256)
+    ]
+    saved = tmp_path / "sweep.json"
+    saved.write_text(json.dumps(Sweep(runs).to_json()))
+    axes = Figure().subplots()
+    _curves("p99", axes, Sweep(read_results(saved)))
+    assert {line.get_label(): len(line.get_xdata()) for line in axes.lines} == {
+        "1 shard": 3,
+        "2 shards": 3,
+    }
+    page = tmp_path / "page.html"
+    assert CliRunner().invoke(cli, ["load", "report", str(saved), str(page)]).exit_code == 0
+    assert page.read_text().count("<svg") == 2
+    write_report(runs[-1:], page)
+    assert re.search("<h1>.*2 shards, 256 in flight</h1>", page.read_text())
+    failed = Sweep([*runs, runs[0].model_copy(update={"ok": False})])
+    assert (failed.ok, failed.rows()[-1]["checks"]) == (False, "FAILED")
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ("--concurrency 1,x", "neither a number nor a list"),
+        ("--concurrency 1,000", "write 1,000 as 1000"),
+        ("--shards 1,65", "from 1 to 64"),
+        ("--concurrency 1,2 --rate 5", "for a closed loop"),
+        ("--concurrency 4,1 --processes 2", "too low"),
+        ("--shards 1,2 --find-capacity", "--find-capacity"),
+        ("--rate 1,2 --dry-run", "a single run"),
+    ],
+)
+def test_a_wrong_sweep_is_refused_before_its_first_run(tmp_path, options, problem):
+    ended = CliRunner().invoke(cli, ["load", "--data", str(tmp_path / "data"), *options.split()])
+    assert (ended.exit_code, problem in " ".join(ended.output.split())) == (2, True)
+    assert not (tmp_path / "data").exists()
 
 
 def test_the_environments_of_two_runs_are_also_compared():
@@ -390,13 +453,13 @@ def test_the_environments_of_two_runs_are_also_compared():
             (4, "ray", {"payment": {"decline": 0.1}}, None),
         )
     )
-    compared = RunComparison(*(LoadResult.model_validate(one.to_json()) for one in (first, second)))
+    compared = RunComparison([first.result(), second.result()], ["a.json", "b.json"])
     assert compared.differing == {
-        "faults": ({}, {"payment": {"decline": 0.1}}),
-        "orders": (10, None),
-        "seed": (1, 4),
-        "shards": (1, 4),
-        "transport": ("direct", "ray"),
+        "faults": [{}, {"payment": {"decline": 0.1}}],
+        "orders": [10, None],
+        "seed": [1, 4],
+        "shards": [1, 4],
+        "transport": ["direct", "ray"],
     }
 
 
@@ -480,10 +543,13 @@ def test_commands_compare_and_plot_saved_results(tmp_path):
     second.write_text(json.dumps(summary(tally=tally((9_000,))).to_json()))
     compared = CliRunner().invoke(cli, ["load", "compare", str(first), str(second), "--json"])
     assert compared.exit_code == 0
-    assert json.loads(compared.output)["figures"]["latency max ms"]["ratio"] == pytest.approx(
+    assert json.loads(compared.output)["figures"]["latency max ms"]["ratios"][1] == pytest.approx(
         9 / 50, rel=0.01
     )
-    assert "B / A" in CliRunner().invoke(cli, ["load", "compare", str(first), str(second)]).output
+    assert (
+        "ratio to the first"
+        in CliRunner().invoke(cli, ["load", "compare", str(first), str(second)]).output
+    )
     assert CliRunner().invoke(cli, ["load", "report", str(first), str(page)]).exit_code == 0
     assert "<svg" in page.read_text()
     wrong = CliRunner().invoke(cli, ["load", "compare", str(first), str(page)])
@@ -521,6 +587,6 @@ def test_codes_and_settings_are_not_interpreted_as_markup_in_a_terminal():
     next(iter(found.tally.by_flow.values())).aborted_by_code["[/red]"] = 1
     other = result().model_copy(update={"settings": {"trace": "[/old].csv"}, "orders_per_s": 2e6})
     console = Console(width=200, record=True, file=io.StringIO())
-    console.print(found.render(), RunComparison(result(), other).render())
+    console.print(found.render(), RunComparison([result(), other], "ab").render())
     text = console.export_text()
     assert [part for part in ("[/red]", "[/old].csv", "2,000,000") if part not in text] == []

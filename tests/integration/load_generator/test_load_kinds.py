@@ -9,7 +9,7 @@ from integration.shop import running
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import driver_processes
-from raytx.loadgen.results.schema import LoadResult
+from raytx.loadgen.results.schema import LoadResult, read_results
 from raytx.orchestrator.errors import RaytxError
 
 
@@ -17,6 +17,24 @@ def loaded(*arguments):
     ended = raytx("load", *arguments, "--json")
     assert ended.returncode == 0, ended.stdout + ended.stderr
     return LoadResult.model_validate_json(ended.stdout)
+
+
+@pytest.mark.slow
+def test_a_sweep_audits_a_run_for_each_combination(head, tmp_path):
+    saved = tmp_path / "sweep.json"
+    options = "--concurrency", "1,8", "--shards", "1,2", "--orders", 40, "--save", saved
+    ended = raytx("load", "--data", tmp_path / "data", *options)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    runs = read_results(saved)
+    assert [(run.shards, run.settings["concurrency"]) for run in runs] == [
+        (1, 1),
+        (1, 8),
+        (2, 1),
+        (2, 8),
+    ]
+    assert [run.committed for run in runs if run.audit["ok"]] == [40] * 4
+    assert ended.stdout.count("in flight") >= len(runs)
+    assert "run 4 of 4" in ended.stderr
 
 
 @pytest.mark.slow
@@ -46,7 +64,7 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
             page,
         )
     assert found.model_extra == {}
-    assert LoadResult.read(saved) == found
+    assert read_results(saved) == [found]
     assert page.read_text().count("<svg") >= 6
     assert found.workload == "uniform"
     assert found.window_s == 2.0

@@ -9,7 +9,7 @@ import pytest
 from raytx import DefiniteError
 from raytx.cli.lifecycle import parse_settings
 from raytx.cli.web import TOKEN_VARIABLE, _token, _webhook_secret
-from raytx.loadgen.results.schema import LoadResult
+from raytx.loadgen.results.schema import read_results
 from raytx.orchestrator.values.text_files import SMALL_FILE_BYTES_MAX
 from raytx.serve.tokens import read_tokens
 
@@ -65,7 +65,7 @@ def test_deep_nesting_is_refused_wherever_it_is_typed(tmp_path, levels) -> None:
     for read in (
         lambda: parse_settings([f"faults={nested}"], {}),
         lambda: read_tokens(saved(tmp_path, f"[shop]\nsecret = {nested}".encode())),
-        lambda: LoadResult.read(saved(tmp_path, nested.encode())),
+        lambda: read_results(saved(tmp_path, nested.encode())),
     ):
         with pytest.raises(DefiniteError, match=r"nested too deeply|not a result"):
             read()

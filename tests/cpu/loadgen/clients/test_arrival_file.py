@@ -38,6 +38,19 @@ def seconds(schedule):
     return [at_ns / NS for at_ns in schedule.offsets()]
 
 
+@pytest.mark.parametrize(
+    ("content", "columns"),
+    [
+        ("made,country,paid\n1,DE,t\n2,AT,t\n4,FR,f\n", {"time": "made"}),
+        ("Orders\nDate,2026-03-14\n\ntime,flag\n1,t\n2,at\n4,t\n", {}),
+        ('time,"a note\non two lines"\n1,"a, b,\nc, d"\n2,\n4,"""x"",\n,,"\n', {}),
+    ],
+)
+def test_neither_a_title_nor_data_is_taken_for_the_header(tmp_path, content, columns):
+    found = read_arrivals(save(tmp_path, content), form=TableFormat(columns=columns))
+    assert seconds(found) == [0, 1, 3]
+
+
 PER_MINUTE = {
     "byte-order mark": counted().encode("utf-8-sig"),
     "UTF-16, tabs": counted(separator="\t").encode("utf-16"),

@@ -216,8 +216,26 @@ def test_a_workbook_may_hold_numbers_as_text(tmp_path, expected):
         for price in ("0,85", 1.234, "2,5", 1)
     ]
     trace = read_trace(write_workbook(tmp_path / "b.xlsx", Orders=[HEADER, *mixed]), skip_bad=True)
-    assert [line.unit_price_minor for line in trace.baskets[0].lines] == [85, 250, 100]
-    assert "'1.2340' is not an amount" in trace.bad[0]
+    assert [line.unit_price_minor for line in trace.baskets[0].lines] == [85, 123, 250, 100]
+
+
+@pytest.mark.parametrize("decimal", [None, DecimalMark.COMMA])
+def test_a_numeric_cell_has_its_value_whatever_the_text_cells_say(tmp_path, decimal):
+    prices = ("2,55", 2.55, 1.125, "1.125")
+    rows = [["700001", "10002", "", 4, "", price, 14001, "France"] for price in prices]
+    book = write_workbook(tmp_path / "a.xlsx", Orders=[HEADER, *rows])
+    (basket,) = read_trace(book, form=TableFormat(decimal=decimal)).baskets
+    assert [line.unit_price_minor for line in basket.lines] == [255, 255, 112, 112_500]
+
+
+@pytest.mark.parametrize("above", [0, 3, 70])
+def test_an_error_names_the_row_of_a_sheet_that_starts_lower_down(tmp_path, above):
+    rows = [HEADER, typed(ROWS[0]), [*ROWS[1][:3], "many", *ROWS[1][4:]]]
+    book = write_workbook(
+        tmp_path / "a.xlsx", Orders=[*[[]] * above, *([None, *row] for row in rows)]
+    )
+    with pytest.raises(DefiniteError, match=rf"line {above + 3} of the file.*Quantity"):
+        read_trace(book)
 
 
 def test_a_sheet_must_be_chosen_if_two_sheets_have_orders(tmp_path, expected):

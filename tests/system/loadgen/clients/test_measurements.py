@@ -78,7 +78,7 @@ def test_latencies_keep_three_significant_digits():
     assert made.seconds[0].percentile_ms(50) == pytest.approx(1.5, rel=0.01)
     made.record(array("q", [0, -5, LATENCY_US_MAX * 2]), 0, warm=True)
     assert made.latencies.get_max_value() == pytest.approx(LATENCY_US_MAX, rel=0.001)
-    assert Second().percentile_ms(99) == 0.0
+    assert Second().percentile_ms(99) is None
     assert Tally().lateness_ms() == {}
 
 

@@ -1,0 +1,42 @@
+"""Run a load once for each of several plans, and audit each run."""
+
+from collections.abc import Iterator, Sequence
+
+from rich.console import Console
+
+from raytx.loadgen.load import run_load
+from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.results.schema import LoadResult
+from raytx.loadgen.results.sweep import describe_run
+from raytx.orchestrator.errors import config_error, invalid_input
+from raytx.orchestrator.storage.engines import place_at
+
+
+def run_sweep(plans: Sequence[LoadPlan], console: Console) -> Iterator[LoadResult]:
+    """Yield the result of each plan. The details of a run that fails go to the console."""
+    _check(plans)
+    for number, plan in enumerate(plans, 1):
+        console.print(f"run {number} of {len(plans)}", highlight=False)
+        summary = run_load(plan, console)
+        result = summary.result()
+        rate = f"{result.orders_per_s:,.0f} orders/s, p99 {result.latency_ms['p99']:,.1f} ms"
+        console.print(f"  {describe_run(result)}: {rate}", highlight=False)
+        if not summary.ok:
+            console.print(summary.render())
+        yield result
+
+
+def _check(plans: Sequence[LoadPlan]) -> None:
+    """Refuse the whole sweep before its first run, if any run would be refused."""
+    first = plans[0]
+    for plan in plans:
+        plan.check()
+    if first.history is not None or first.capacity_p99_ms is not None:
+        option = "--history" if first.history else "--find-capacity"
+        raise invalid_input(f"{option} is for a single run: give one value for each option")
+    running = place_at(first.data).running()
+    if running and running.state != "stopping" and len({plan.shards for plan in plans}) > 1:
+        raise config_error(
+            "--shards: a sweep must start the deployment for each number of shards, but one is "
+            "already running: stop it with raytx down, or choose another --data"
+        )
