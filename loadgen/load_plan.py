@@ -18,7 +18,6 @@ from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
 from raytx.loadgen.clients.event_sender import event_bodies
 from raytx.loadgen.clients.measurements import Times
-from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.appends import Appends
 from raytx.loadgen.workloads.apps import APPEND, example_app
 from raytx.loadgen.workloads.baskets import Baskets
@@ -30,6 +29,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
 from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.storage.engines import place_at
+from raytx.tables.table import TableFormat
 from raytx.testing.run_all import CheckPlan, find_flows
 
 # The length of a run that has no --orders, no duration and no --trace.

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from raytx.loadgen.clients.arrival_file import Recorded, read_recorded
-from raytx.loadgen.tables.cells import NS
-from raytx.loadgen.tables.table import READ_ERRORS, TableError, TableFormat
 from raytx.orchestrator.errors import invalid_input
+from raytx.tables.cells import NS
+from raytx.tables.table import READ_ERRORS, TableError, TableFormat
 
 RATE_MAX: Final = 1_000_000
 # The upper limit for any duration.

@@ -20,8 +20,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, QUANTITY_MAX
-from raytx.loadgen.tables.cells import AmbiguousError, Numbers
-from raytx.loadgen.tables.table import (
+from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.tables.cells import AmbiguousError, Numbers
+from raytx.tables.table import (
     ENCODING_EXAMPLES,
     READ_ERRORS,
     Table,
@@ -31,8 +33,6 @@ from raytx.loadgen.tables.table import (
     open_table,
     plain_name,
 )
-from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
 # The standard column names, taken from "Online Retail", each with the alternatives that other files
 # such as "Online Retail II" use.

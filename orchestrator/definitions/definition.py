@@ -687,3 +687,12 @@ def _ancestors(
             direct = by_name[name].after
             found[name] = frozenset(direct).union(*(found[other] for other in direct))
     return found
+
+
+def newest(flows: Iterable[Definition]) -> dict[str, Definition]:
+    """Return the highest version of each flow by name, which new transactions run by default."""
+    found: dict[str, Definition] = {}
+    for flow in flows:
+        if flow.name not in found or found[flow.name].version < flow.version:
+            found[flow.name] = flow
+    return found

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
-from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import (

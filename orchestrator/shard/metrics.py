@@ -5,9 +5,10 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Protocol
 
-from raytx.orchestrator.core.counters import OTHER, Histogram
-from raytx.orchestrator.core.load.circuit_breaker import BreakerState
+from raytx.orchestrator.core.counters import OTHER
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.shard.scheduler import Scheduler
+from raytx.orchestrator.shared_policy.circuit_breaker import BreakerState
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.wire.statuses import RefusedSubmits
 

@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import Columns, Rows, Sql, SqlQuery
 from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
@@ -38,6 +37,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
     Woken,
+    with_act,
 )
 from raytx.orchestrator.wire.subflows import PARENT_LABEL
 

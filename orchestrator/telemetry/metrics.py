@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.statuses import ActorStatus

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.storage.tables import StoreFullError, StoreRejectedError
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX

@@ -1,14 +1,14 @@
 """Turns an operator's `--not-served` into statements about single calls, or refuses the action.
 
-`core/policy/provider_keys.py` has the rule. The log checks each statement again as it stores it.
+`shared_policy/provider_keys.py` has the rule. The log checks each statement again as it stores it.
 """
 
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from raytx.admin.transactions.unanswered_calls import UnansweredCall, unanswered_calls
-from raytx.orchestrator.core.policy.provider_keys import LOOKED_UP_CODES, current_attempt
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.shared_policy.provider_keys import LOOKED_UP_CODES, current_attempt
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import ActKind
@@ -17,7 +17,7 @@ from raytx.orchestrator.wire.records import Act, StoredTransaction
 _LOADED_AT_ONCE: Final = 64
 
 
-class Statement(NamedTuple):
+class CallStatement(NamedTuple):
     """The provider has no record of this attempt. An empty step stands for all parked calls."""
 
     step: str
@@ -37,12 +37,12 @@ def is_meant(selection: TransactionQuery | list[str]) -> bool:
 
 
 def statements_for(
-    log: LogReader, kind: ActKind, transactions: Sequence[str], given: Statement | None
-) -> dict[str, list[Statement] | Refusal]:
+    log: LogReader, kind: ActKind, transactions: Sequence[str], given: CallStatement | None
+) -> dict[str, list[CallStatement] | Refusal]:
     """Judge a retry or cancel of each transaction. For those left out, it is an ordinary action."""
     # Without the name of a step, a statement concerns only the calls that are parked.
     wanted = transactions if given and given.step else _with_parked_calls(log, transactions)
-    found: dict[str, list[Statement] | Refusal] = {}
+    found: dict[str, list[CallStatement] | Refusal] = {}
     for first in range(0, len(wanted), _LOADED_AT_ONCE):
         for stored in log.load([], wanted[first : first + _LOADED_AT_ONCE]):
             transaction = stored.begun.transaction
@@ -61,8 +61,8 @@ def _with_parked_calls(log: LogReader, transactions: Sequence[str]) -> list[str]
 
 
 def _judge(
-    kind: ActKind, stored: StoredTransaction, acts: Sequence[Act], given: Statement | None
-) -> list[Statement] | Refusal:
+    kind: ActKind, stored: StoredTransaction, acts: Sequence[Act], given: CallStatement | None
+) -> list[CallStatement] | Refusal:
     calls = unanswered_calls(stored, acts)
     awaits_loss = any(parked.code == ErrorCode.FAILOVER for parked in stored.parked)
     if given is None:
@@ -74,14 +74,14 @@ def _judge(
         )
     if not (calls or given.step):
         is_for_steps = kind is ActKind.RETRY and stored.decided is not None
-        return [Statement("", current_attempt(acts))] if is_for_steps else []
+        return [CallStatement("", current_attempt(acts))] if is_for_steps else []
     if kind is ActKind.CANCEL and not any(call.is_awaited for call in calls) and not given.step:
         return []
     if given.attempt != current_attempt(acts, given.step):
         return _refusal("raytx may have made a call since the one that you looked up", calls)
     if given.step and kind is ActKind.CANCEL:
         return [given]
-    named = [Statement(one.step, one.attempt) for one in calls if given.step in ("", one.step)]
+    named = [CallStatement(one.step, one.attempt) for one in calls if given.step in ("", one.step)]
     return named or _refusal(f"step {given.step!r} is not parked with E_KEY_FORGOTTEN", calls)
 
 

@@ -11,17 +11,17 @@ import typer
 from raytx.admin.data.loss_plan import Statements
 from raytx.admin.data.payment_export import (
     Column,
-    Export,
     ExportFile,
     ExportFormat,
+    PaymentExport,
     PaymentState,
     read_export,
 )
 from raytx.admin.typed_times import parse_time
-from raytx.loadgen.tables.cells import DecimalMark
-from raytx.loadgen.tables.table import TableFormat
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.values.shell_words import shell_word
+from raytx.tables.cells import DecimalMark
+from raytx.tables.table import TableFormat
 
 _Word = TypeVar("_Word", bound=StrEnum)
 
@@ -97,7 +97,7 @@ class ExportOptions:
     def are_given(self) -> bool:
         return self != ExportOptions()
 
-    def read(self, providers: Collection[str]) -> Export:
+    def read(self, providers: Collection[str]) -> PaymentExport:
         columns = [text.partition("=") for text in self.column or ()]
         statuses = [text.rpartition("=") for text in self.status or ()]
         if not all(name.strip() for *_, name in columns):

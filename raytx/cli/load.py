@@ -23,12 +23,12 @@ from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors, reserve_st
 from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
 from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
-from raytx.loadgen.tables.cells import DecimalMark, TimeUnit
-from raytx.loadgen.tables.table import TableFormat, plain_name
 from raytx.loadgen.workloads.online_retail_csv import COLUMNS
 from raytx.loadgen.workloads.retail import parse_lines
 from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.errors import config_error, invalid_input
+from raytx.tables.cells import DecimalMark, TimeUnit
+from raytx.tables.table import TableFormat, plain_name
 
 if TYPE_CHECKING:
     from raytx.loadgen.load_plan import LoadPlan
@@ -296,7 +296,7 @@ class LoadCommand:
             raise invalid_input(
                 "--concurrency is for a closed loop: drop it, or --rate and --arrivals"
             )
-        combinations = list(product(shards or [None], concurrencies, rates or [None]))
+        combinations = list(product(_or_none(shards), concurrencies, _or_none(rates)))
         return [self._plan(*one, is_sweep=len(combinations) > 1) for one in combinations]
 
     def _plan(
@@ -420,6 +420,10 @@ def show(content: Any, *, as_json: bool) -> None:
         typer.echo(json.dumps(content.to_json()))
     else:
         Console(emoji=False, file=sys.stdout).print(content.render())
+
+
+def _or_none(values: list[Number]) -> list[Number | None]:
+    return list(values) if values else [None]
 
 
 def parse_counts(option: str, text: str | None, most: int) -> list[int]:

@@ -9,10 +9,10 @@ from rich.text import Text
 
 from raytx.admin.data.loss_advice import AdvisedCommand
 from raytx.admin.data.loss_answers import Answered, Review
-from raytx.admin.data.loss_plan import Answer, Item, Statements
+from raytx.admin.data.loss_plan import Item, LossAnswer, Statements
 from raytx.admin.data.loss_status import LossStatus
 from raytx.admin.data.lost_payments import ManualEntry, Mismatch
-from raytx.admin.data.payment_export import Export, Payment
+from raytx.admin.data.payment_export import Payment, PaymentExport
 from raytx.admin.data.reconcile import DoubtfulWork, Reconciliation
 from raytx.admin.number_text import plural
 from raytx.admin.transactions.lost_steps import LostStep
@@ -29,15 +29,15 @@ _UNKNOWN = "an unknown service"
 _ITEMS_SHOWN = 10
 # The fields of `DoubtfulWork` that only a plan needs.
 _INTERNAL: Final = ("stored", "exposure", "providers", "first_call_ms", "is_undone")
-_ANSWERS: Final[Mapping[Answer, str]] = {
-    Answer.SERVED: "served: repeat the calls under the same keys, and continue",
-    Answer.SAME_REQUEST: "served, with the request that you have compared: continue",
-    Answer.STEP_DONE: "a step after the outcome was served: do not send it again",
-    Answer.CANCEL: "refunded or undone: cancel",
-    Answer.RESOLVE: "cannot be repeated safely: resolve it, which keeps the payment",
-    Answer.ANCESTOR: "calls no provider: continue",
-    Answer.NOT_SERVED: "not served: continue",
-    Answer.RUN_LAST: "a scheduled run that was not served: continue, after all other work",
+_ANSWERS: Final[Mapping[LossAnswer, str]] = {
+    LossAnswer.SERVED: "served: repeat the calls under the same keys, and continue",
+    LossAnswer.SAME_REQUEST: "served, with the request that you have compared: continue",
+    LossAnswer.STEP_DONE: "a step after the outcome was served: do not send it again",
+    LossAnswer.CANCEL: "refunded or undone: cancel",
+    LossAnswer.RESOLVE: "cannot be repeated safely: resolve it, which keeps the payment",
+    LossAnswer.ANCESTOR: "calls no provider: continue",
+    LossAnswer.NOT_SERVED: "not served: continue",
+    LossAnswer.RUN_LAST: "a scheduled run that was not served: continue, after all other work",
 }
 _MISMATCHES: Final[Mapping[Mismatch, str]] = {
     Mismatch.LOST: "with a payment, but unknown to raytx: submit each again, or enter it by hand",
@@ -91,7 +91,7 @@ def _window_text(losses: Sequence[Loss]) -> Iterator[Text]:
         yield Text(f"lost window: {iso(window.since_ms)} to {iso(window.until_ms)}")
 
 
-def plan_text(export: Export, said: Statements, review: Review) -> Iterator[Text]:
+def plan_text(export: PaymentExport, said: Statements, review: Review) -> Iterator[Text]:
     """Show what was read and stated, and what a confirmation will do."""
     yield from _window_text(review.found.losses)
     for file in export.files:
@@ -103,7 +103,7 @@ def plan_text(export: Export, said: Statements, review: Review) -> Iterator[Text
     for service in sorted(said.complete):
         yield Text(f"you state that {service} has served nothing else since {iso(said.since_ms)}")
     plan = review.plan
-    same = [item for item in plan.answers if item.answer is Answer.SAME_REQUEST]
+    same = [item for item in plan.answers if item.answer is LossAnswer.SAME_REQUEST]
     if same:
         yield Text("\nyou state that the provider got these requests:")
         yield from map(_request_line, same)

@@ -6,7 +6,8 @@ Each part imports only from those above it, which the architecture test checks:
 - `processes`: child processes, a private Ray head, and their output and leftovers.
 - `gateway_client`: requests to a deployment on another machine.
 - `databases`: the prepared transactions in the services' own databases.
-- `code_copy`, `input_rules`: the app's code and its defaults, as they are deployed.
+- `private_files`, `code_removal`, `code_copy`: the copy of the app's code that is deployed.
+- `input_rules`: the defaults of the app's inputs, as they are deployed.
 - `check`: whether new code fits the stored data.
 - `launch`: the steps of a start that are the same with and without Ray.
 - `remote_control`, `start_stop`: `raytx up` and `raytx down`, from another process.

@@ -28,21 +28,21 @@ import hashlib
 import importlib.util
 import io
 import os
-import re
 import shutil
 import sys
 import tempfile
-import time
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
+from raytx.deploy.code_removal import DRAFT, remove_folder, remove_own_files, workshop_for
 from raytx.deploy.databases.own_databases import password_warnings
+from raytx.deploy.private_files import is_private
 from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
 from raytx.orchestrator.app_code.django_setup import PYPROJECT, settings_named_in
 from raytx.orchestrator.app_code.import_path import (
@@ -54,12 +54,11 @@ from raytx.orchestrator.app_code.import_path import (
     names_imported_by,
     split_paths,
 )
-from raytx.orchestrator.app_code.write_guard import BYTECODE, own_writes
+from raytx.orchestrator.app_code.write_guard import own_writes
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import Place, directory_errors, write_durably
-from raytx.orchestrator.telemetry.event_log import log_event
 
 # The size limit of one copy. Code is copied first, followed by data files, smallest first.
 BYTES_MAX = 64 << 20
@@ -73,19 +72,6 @@ _PROJECT = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
 _PROJECT_LEVELS = 3
 _NOT_OURS = ("node_modules", "site-packages")
 _OWN = "raytx"
-
-DRAFT = ".draft-"
-# How long a watcher gets to notice that a folder has left, before the files in it are deleted.
-_NOTICE_S = 0.1
-
-_SUFFIXES: Final = (".env", ".key", ".p8", ".p12", ".pfx", ".pk8", ".jks", ".keystore", ".ppk")
-_CODE_SUFFIXES: Final = (".py", ".so")
-# This also finds a key inside another format, such as the JSON file of a service account.
-_PRIVATE_KEY: Final = re.compile(rb"-----BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY|PuTTY-User-Key-File-")
-_SEARCHED_BYTES: Final = 256 * 1024
-
-# The subfolder of the data directory that receives such files. raytx never empties it.
-RESCUED: Final = "rescued"
 
 
 class CopiedFile(msgspec.Struct, frozen=True):
@@ -735,90 +721,6 @@ def _main(
         reporter.result(copy_code(Path(data), app, working_dir, search_path=entries).digest)
     except RaytxError as error:
         reporter.error(error)
-
-
-@contextmanager
-def workshop_for(folder: Path) -> Iterator[Path]:
-    """Yield a private temporary folder from which entries can be renamed into `folder`.
-
-    It is inside `folder` only if no usual place for temporary files is on the same file system.
-    """
-    workshop = Path(tempfile.mkdtemp(prefix=DRAFT, dir=folder))
-    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111 - it never raises
-    for outside in (tempfile.gettempdir(), cache):
-        with suppress(OSError):
-            workshop = workshop.rename(Path(outside, f".raytx{workshop.name}"))
-            break
-    try:
-        yield workshop
-    finally:
-        shutil.rmtree(workshop, ignore_errors=True)
-
-
-def remove_folder(path: Path) -> None:
-    with suppress(OSError), workshop_for(path.parent) as workshop:
-        path.rename(workshop / "removed")
-        time.sleep(_NOTICE_S)
-    shutil.rmtree(path, ignore_errors=True)
-
-
-def is_private(file: Path) -> bool:
-    """Whether a file is hidden, has environment variables, or has a private key."""
-    if file.name.startswith(".") or file.suffix.lower() in _SUFFIXES:
-        return True
-    if file.suffix not in _CODE_SUFFIXES:
-        with suppress(OSError), file.open("rb") as opened:
-            return _PRIVATE_KEY.search(opened.read(_SEARCHED_BYTES)) is not None
-    return False
-
-
-def remove_own_files(copy: Path, sha256_by_place: Mapping[str, str]) -> None:
-    """Remove a copy, but move each file to `RESCUED` that has not got the content of these hashes.
-
-    If the files cannot be moved, the copy stays.
-    """
-    with own_writes(), suppress(OSError):
-        if all(is_own for _, is_own in _files_in(copy, copy, sha256_by_place)):
-            remove_folder(copy)
-            return
-        parent = copy.parents[1] / RESCUED
-        parent.mkdir(mode=0o700, exist_ok=True)
-        rescued = copy.replace(tempfile.mkdtemp(prefix=f"{copy.name}-", dir=parent))
-        message = (
-            f"files were written into release {copy.name}, which has been removed. They are now in "
-            f"{rescued}: move them to a safe place, and make the app write outside its code"
-        )
-        log_event("files_rescued", level="WARNING", message=message)
-        for path, is_own in list(_files_in(rescued, rescued, sha256_by_place)):
-            if is_own:
-                path.unlink()
-        for folder, _, _ in os.walk(rescued, topdown=False):
-            with suppress(OSError):
-                Path(folder).rmdir()
-
-
-def _files_in(
-    folder: Path, copy: Path, sha256_by_place: Mapping[str, str]
-) -> Iterator[tuple[Path, bool]]:
-    """Yield each file below a folder, and whether it is raytx's. Anything unreadable is not."""
-    for path in folder.iterdir():
-        try:
-            if path.is_dir() and not path.is_symlink():
-                yield from _files_in(path, copy, sha256_by_place)
-            else:
-                yield path, _is_own(path, path.relative_to(copy), sha256_by_place)
-        except PermissionError:
-            yield path, False
-
-
-def _is_own(path: Path, place: Path, sha256_by_place: Mapping[str, str]) -> bool:
-    # A link has no content, and bytecode is only a cache.
-    if path.is_symlink() or BYTECODE in place.parts or str(place) == CODE_MANIFEST:
-        return True
-    if str(place) not in sha256_by_place or not path.is_file():
-        return False
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest() == sha256_by_place[str(place)]
 
 
 if __name__ == "__main__":

@@ -20,9 +20,8 @@ from raytx.actors.service import Service
 from raytx.admin.redrive import READERS_WARNING
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
-from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition
+from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition, newest
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import ITEM_CHARS_MAX

@@ -61,7 +61,7 @@ PURE_LIBRARIES = frozenset(
         "zlib",
     }
 )
-PURE = ("wire", "retry", "definitions", "core")
+PURE = ("wire", "retry", "histogram", "definitions", "shared_policy", "core")
 PURE_OWN = frozenset(
     f"orchestrator.{name}"
     for name in (
@@ -117,7 +117,7 @@ SCRATCH_LAYERS = (
 )
 CONTRACT_LAYERS = (
     *("report", "suspicions", "side_effects", "events", "harness", "rules"),
-    *("provider_calls", "databases", "flows", "subflows", "slow_patterns", "clean_run"),
+    *("forked", "provider_calls", "databases", "flows", "subflows", "slow_patterns", "clean_run"),
     *("undos", "direct_undos", "rival_orders"),
     *("branch", "further_runs", "further_samples", "check"),
 )
@@ -167,6 +167,8 @@ LAYERS = (
     "orchestrator.wire.stored_messages",
     "orchestrator.wire",
     "orchestrator.definitions",
+    "orchestrator.histogram",
+    "orchestrator.shared_policy",
     "orchestrator.core",
     "orchestrator.telemetry",
     "orchestrator.storage",
@@ -195,6 +197,7 @@ LAYERS = (
     "actors.accounting",
     "actors.shop",
     "actors",
+    "tables",
     "admin",
     "web_safety",
     "console",
@@ -205,7 +208,6 @@ LAYERS = (
     "testing",
     "pytest_plugin",
     "loadgen.evidence",
-    "loadgen.tables",
     "loadgen.workloads",
     "loadgen.clients",
     "loadgen.checker",

@@ -8,10 +8,10 @@ import msgspec
 
 from raytx import Call
 from raytx.orchestrator.core.flows.progress import answers_of
-from raytx.orchestrator.core.policy.provider_keys import current_attempt
 from raytx.orchestrator.core.state.states import RunState
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
+from raytx.orchestrator.shared_policy.provider_keys import current_attempt
 from raytx.orchestrator.wire.messages import ActKind, Command, Kind, Redrive
 from raytx.orchestrator.wire.records import Decision, StoredTransaction
 from raytx.orchestrator.wire.replacements import plain_name

@@ -11,7 +11,7 @@ import pytest
 
 from databases.banks import ONCE, sql
 from raytx import DefiniteError, Refused, Web
-from raytx_web import after_commit, transaction
+from raytx_web import after_commit, references
 from raytx_web.envelope import REQUESTS_MAX
 from web_services.web_banks import Site
 
@@ -137,8 +137,8 @@ def test_each_body_is_parsed_once_however_many_references_it_has(rig, monkeypatc
         web.send_all([web.build_request("GET", "/accounts/0"), *later])
 
     parsed = []
-    decode = transaction._decode
-    monkeypatch.setattr(transaction, "_decode", lambda body: parsed.append(body) or decode(body))
+    decode = references._decode
+    monkeypatch.setattr(references, "_decode", lambda body: parsed.append(body) or decode(body))
     assert rig.call(script).committed is True
     assert len(parsed) == 4
 

@@ -12,7 +12,7 @@ from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import context_maker
-from raytx.orchestrator.core.policy.late_requests import LateRollback
+from raytx.orchestrator.shared_policy.late_requests import LateRollback
 from raytx.orchestrator.wire.messages import Command, Reply
 from raytx.orchestrator.wire.step_names import is_pivot
 

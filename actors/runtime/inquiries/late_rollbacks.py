@@ -20,9 +20,9 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.core.policy import late_requests
-from raytx.orchestrator.core.policy.late_requests import LateRollback
 from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.shared_policy import late_requests
+from raytx.orchestrator.shared_policy.late_requests import LateRollback
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind
 

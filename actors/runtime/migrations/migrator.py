@@ -23,7 +23,6 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store, lock_columns
-from raytx.orchestrator.core.locks.locking_steps import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
@@ -38,6 +37,7 @@ from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import (
+    EXECUTIONS_PER_WAKE,
     HOLD,
     Command,
     CommandBatch,

@@ -23,8 +23,8 @@ from raytx.actors.runtime.handler_state.state import Items, paged
 from raytx.actors.runtime.steps.ledger import Key, Retention, Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.stored_form import completed
-from raytx.orchestrator.core.policy.late_requests import LateRollback
-from raytx.orchestrator.core.policy.provider_keys import CallNote
+from raytx.orchestrator.shared_policy.late_requests import LateRollback
+from raytx.orchestrator.shared_policy.provider_keys import CallNote
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
     Columns,

@@ -21,11 +21,11 @@ from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.flows.moves import Fail, failure_of, steps_text, wait_text
 from raytx.orchestrator.core.flows.parts import Parts, identity_of
 from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, has_open_call
-from raytx.orchestrator.core.policy.calls import pinned_count
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.shared_policy.call_budget import pinned_count
 from raytx.orchestrator.values.added_fields import extends_any
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.wire.ids import fingerprint_of

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 
-from raytx.orchestrator.core.policy.calls import count_to_wait
+from raytx.orchestrator.shared_policy.call_budget import count_to_wait
 from raytx.orchestrator.wire.records import FlowRecords, LoggedStep, Staged
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition
+from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition, newest
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.labels import Labels
@@ -47,15 +47,6 @@ def needs_of(flow: Definition) -> Needs:
         tuple(operations),
         tuple(dict.fromkeys(step.service for step in flow.prepares)),
     )
-
-
-def newest(flows: Iterable[Definition]) -> dict[str, Definition]:
-    """Return the highest version of each flow by name, which new transactions run by default."""
-    found: dict[str, Definition] = {}
-    for flow in flows:
-        if flow.name not in found or found[flow.name].version < flow.version:
-            found[flow.name] = flow
-    return found
 
 
 def chosen(

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -32,11 +31,11 @@ from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts, ste
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
+    EXECUTIONS_PER_WAKE,
     Caution,
     Command,
     Inquiry,
@@ -48,17 +47,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import Decided, Part
 from raytx.orchestrator.wire.statuses import LockWaitReport
 
-# A sleeping flow loses its execution counter, so each wake raises the first execution number by
-# this amount.
-EXECUTIONS_PER_WAKE = 1 << 15
 _NEW = RunState.NEW
-
-
-class LockPlan(NamedTuple):
-    """A saga's locking steps, and the compensating steps that follow a locking step."""
-
-    locking: frozenset[str]
-    gated: frozenset[str]
 
 
 class Executions:
@@ -406,12 +395,6 @@ def execution_of(txn: Transaction) -> Execution:
 def finishing_execution(decided: Decided, kind: Kind) -> int:
     """Return which execution to finish: the decided one for a commit, or all for a rollback."""
     return decided.execution if kind is Kind.COMMIT else ALL_EXECUTIONS
-
-
-def lock_plan(flow: Definition, serializable: Collection[str]) -> LockPlan:
-    locking = frozenset(step.name for step in flow.prepares if step.service in serializable)
-    gated = (step.name for step in flow.prepares if locking & flow.ancestors[step.name])
-    return LockPlan(locking, frozenset(gated) - locking)
 
 
 def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[LockWaitReport]:

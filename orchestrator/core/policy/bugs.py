@@ -3,22 +3,12 @@
 A submitted order aborts. Any other work is parked until a restart, which may bring the fix.
 """
 
-from typing import Final
-
 from raytx.orchestrator.core.policy.facts import OrderFacts, StepFacts
-from raytx.orchestrator.core.policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, ParkStep, RuleName
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.shared_policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.wire.messages import Reply
-
-# A subflow's child that has aborted with one of these codes has met a bug.
-CODES: Final = (
-    ErrorCode.SERVICE_ERROR,
-    ErrorCode.SERVICE_DEFINITION,
-    ErrorCode.FLOW_FAILED,
-    ErrorCode.BUILDER_FAILED,
-)
 
 
 def on_error(order: OrderFacts, step: StepFacts, reply: Reply) -> ParkOrder | AbortOrder | None:

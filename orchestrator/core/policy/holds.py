@@ -29,9 +29,8 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.policy.calls import CallBudget, allows_stepping_aside
+from raytx.orchestrator.core.policy.calls import allows_stepping_aside
 from raytx.orchestrator.core.policy.facts import NEVER_MS, LockFacts, OrderFacts
-from raytx.orchestrator.core.policy.standing import Standing
 from raytx.orchestrator.core.policy.verdicts import (
     AskAgain,
     Dequeue,
@@ -45,6 +44,8 @@ from raytx.orchestrator.core.policy.verdicts import (
     WaitAgain,
 )
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.shared_policy.call_budget import CallBudget
+from raytx.orchestrator.shared_policy.standing import Standing
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import Holder, HolderWait
 

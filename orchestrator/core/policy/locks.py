@@ -21,11 +21,12 @@ step. Only the `deadlines` free the locks of a frozen order.
 from collections.abc import Iterable
 from typing import Final
 
-from raytx.orchestrator.core.policy.calls import CallBudget
 from raytx.orchestrator.core.policy.facts import NEVER_MS, LockFacts, OrderFacts, StepFacts
 from raytx.orchestrator.core.policy.verdicts import FreeLocks, Rerun, RuleName
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import LOCK_MS_MAX
+from raytx.orchestrator.shared_policy.call_budget import CallBudget
+from raytx.orchestrator.shared_policy.services import STANDSTILL_MS
 from raytx.orchestrator.wire.ids import begin_order, is_id
 from raytx.orchestrator.wire.messages import Caution, Inquiry, Waiter
 
@@ -37,8 +38,6 @@ STALL_MS_MAX: Final = LOCK_MS_MAX * 3 // 4
 LAST_TRY_PARTS: Final = 6
 # A wounded flow pauses for at most one in this many parts of its remaining time, or its step's.
 WOUND_PAUSE_PARTS: Final = 4
-# A spared flow gives way without a known deadlock once its wait has made no progress for this long.
-STANDSTILL_MS: Final = 5_000
 # The next such flow gives way only after this time, in which the older order may get its lock.
 OVERDUE_GAP_MS: Final = 1_000
 # A step leaves its chain if the first order of the chain is still busy after this time.

@@ -13,7 +13,6 @@ for them. A newcomer would repeat the deadlock.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.core.policy.calls import CallBudget
 from raytx.orchestrator.core.policy.facts import NEVER_MS, OrderFacts
 from raytx.orchestrator.core.policy.holds import (
     FALLBACK_MS_MAX,
@@ -21,7 +20,6 @@ from raytx.orchestrator.core.policy.holds import (
     can_step_aside,
     is_futile,
 )
-from raytx.orchestrator.core.policy.standing import Standing
 from raytx.orchestrator.core.policy.verdicts import (
     AbortOrder,
     Dequeue,
@@ -33,6 +31,8 @@ from raytx.orchestrator.core.policy.verdicts import (
     RuleName,
 )
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.shared_policy.call_budget import CallBudget
+from raytx.orchestrator.shared_policy.standing import Standing
 from raytx.orchestrator.wire.messages import Holder
 
 # Behind a holder that is parked, is failing or has waited, a waiter delays others for this long.

@@ -25,7 +25,7 @@ from pydantic import BaseModel
 from raytx.orchestrator.core.commit.requests import MisledError, build_request
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.locks.chains import conclude
-from raytx.orchestrator.core.locks.locking_steps import LockPlan, execution_of, lock_plan
+from raytx.orchestrator.core.locks.locking_steps import execution_of
 from raytx.orchestrator.core.policy import calls, failures, isolation, loss_rules
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.policy.verdicts import StopReplacing
@@ -37,6 +37,7 @@ from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.definition import BuilderError, Definition, RollbackOrder, Step
+from raytx.orchestrator.definitions.lock_plan import LockPlan, lock_plan
 from raytx.orchestrator.definitions.replaced_steps import abandoned_steps, as_replaced
 from raytx.orchestrator.definitions.saga import Saga, steps_of
 from raytx.orchestrator.errors import ErrorCode

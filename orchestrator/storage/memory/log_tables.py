@@ -7,7 +7,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
@@ -33,6 +32,7 @@ from raytx.orchestrator.wire.records import (
     Staged,
     StoredTransaction,
     TransactionState,
+    with_act,
 )
 
 # Looking up a state by its value here is faster than calling the enum.

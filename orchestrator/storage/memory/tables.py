@@ -5,8 +5,8 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
-from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.histogram import BOUNDS_OF_COMMITS_MS, Histogram
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import LogChanges, ServiceChanges, SupersededError, Tables
 

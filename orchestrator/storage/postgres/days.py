@@ -9,11 +9,6 @@ kept and the expired rows are deleted instead. `spans.py` later merges the days 
 A partition is not dropped while an audit or a dump is reading it. PostgreSQL locks every partition
 that a statement reads, and an audit locks all of them at once, so a long retention period needs a
 higher `max_locks_per_transaction`.
-
-This module also gives a replica identity to the two tables that have no primary key, `records` and
-`keys`. PostgreSQL rejects updates and deletes in a published table that has neither. The identity
-is a unique index, because REPLICA IDENTITY FULL would send erased content to every subscriber
-again.
 """
 
 
@@ -28,8 +23,8 @@ import psycopg
 
 from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
+from raytx.orchestrator.storage.postgres.replica_identity import identify_partition
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry
-from raytx.orchestrator.storage.tables import SqlQuery
 from raytx.orchestrator.wire.ids import oldest_id
 
 DAY_MS: Final = 86_400_000
@@ -38,14 +33,6 @@ _BUCKETS_A_DAY: Final = DAY_MS // 256
 # From this many kept rows on, deleting a day's expired rows may be quicker than copying the others.
 MANY_KEPT: Final = 1_000
 _THE_DAY: Final = "WHERE store = ? AND day = ?"
-
-# Each table's index in the first schema, which the unique index replaces.
-_FIRST_INDEXES: Final = {"records": "records_sequence_idx", "keys": "keys_digest_idx"}
-_STATEMENTS: Final = """
-SELECT format('ALTER TABLE %s REPLICA IDENTITY USING INDEX %s;', indrelid::regclass, relid)
-FROM pg_partition_tree(to_regclass(?)) JOIN pg_index ON indexrelid = relid
-JOIN pg_class owner ON owner.oid = indrelid
-WHERE NOT indisreplident AND relreplident <> 'f' AND ? IN ('', relname::text) ORDER BY level"""
 
 
 class Kept(NamedTuple):
@@ -164,29 +151,3 @@ def _is_mostly_kept(connection: PostgresConnection, suffix: str, kept: Mapping[s
     table, (_, _, values) = next(iter(kept.items()))
     query = f"SELECT 1 FROM {table}{suffix} OFFSET ? LIMIT 1"
     return len(values) >= MANY_KEPT and not connection.rows(query, [3 * len(values)])
-
-
-def identify_partition(connection: PostgresConnection, table: str, partition: str) -> None:
-    """Set the identity of a partition that was just attached, since it inherits none."""
-    if table in _FIRST_INDEXES:
-        _identify(connection, table, partition)
-
-
-def are_identified(connection: PostgresConnection) -> bool:
-    """Whether `identify_tables` has nothing to do."""
-    exists = "SELECT 1 WHERE to_regclass(?) IS NOT NULL"
-    queries = [SqlQuery(exists, [index]) for index in _FIRST_INDEXES.values()]
-    queries += [SqlQuery(_STATEMENTS, [f"raytx_{table}_identity", ""]) for table in _FIRST_INDEXES]
-    return not any(connection.together(*queries))
-
-
-def identify_tables(connection: PostgresConnection) -> None:
-    """Set every missing identity. This waits for readers, so it cannot be part of a migration."""
-    for table, index in _FIRST_INDEXES.items():
-        connection.script(f"DROP INDEX IF EXISTS {index}")
-        _identify(connection, table)
-
-
-def _identify(connection: PostgresConnection, table: str, partition: str = "") -> None:
-    for (statement,) in connection.rows(_STATEMENTS, [f"raytx_{table}_identity", partition]):
-        connection.script(statement)

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from raytx.admin.action_results import ActionResult, ActionStatus
 from raytx.admin.data.forget import all_matches
-from raytx.admin.data.loss_plan import Answer, Item, Plan, Statements, make_plan, next_answers
-from raytx.admin.data.lost_payments import Comparison, PaymentMatcher, ProviderSteps
+from raytx.admin.data.loss_plan import Item, LossAnswer, Plan, Statements, make_plan, next_answers
+from raytx.admin.data.lost_payments import PaymentComparison, PaymentMatcher, ProviderSteps
 from raytx.admin.data.payment_export import Payment
 from raytx.admin.data.reconcile import Reconciliation, reconciliation
 from raytx.admin.deployed import open_log
@@ -33,7 +33,7 @@ class Review(NamedTuple):
     """The state of a recovery at one moment."""
 
     found: Reconciliation
-    comparison: Comparison
+    comparison: PaymentComparison
     plan: Plan
 
     @property
@@ -43,13 +43,13 @@ class Review(NamedTuple):
 
 
 class Answered(NamedTuple):
-    counts: Counter[Answer]
+    counts: Counter[LossAnswer]
     # The actions that were refused, or got no reply.
     failures: list[ActionResult]
     is_closed: bool = False
 
 
-class Recovery:
+class LossRecovery:
     """Compares a deployment with its providers' exports.
 
     `patience_s` is how long to wait for work that is under way, while none of it ends.
@@ -96,8 +96,8 @@ class Recovery:
 
         An interrupted call can be repeated.
         """
-        counts = Counter[Answer]()
-        given: set[tuple[str, str, Answer]] = set()
+        counts = Counter[LossAnswer]()
+        given: set[tuple[str, str, LossAnswer]] = set()
         for _ in range(ROUNDS_MAX):
             review = self.review(said)
             items = next_answers([one for one in review.plan.answers if _name_of(one) not in given])
@@ -118,7 +118,7 @@ class Recovery:
         return bool(self._steps.keys_kept_ms) and are_sales_held(self._place)
 
     def _give(
-        self, results: Iterable[tuple[Item, ActionResult]], counts: Counter[Answer]
+        self, results: Iterable[tuple[Item, ActionResult]], counts: Counter[LossAnswer]
     ) -> list[ActionResult]:
         """Count the answers, wait for their work, and return the failures."""
         marks = {}
@@ -197,11 +197,11 @@ def _apply(
     groups = defaultdict[tuple[str, ...] | None, dict[str, Item]](dict)
     for item in items:
         work = item.work
-        if item.answer in (Answer.STEP_DONE, Answer.RESOLVE):
+        if item.answer in (LossAnswer.STEP_DONE, LossAnswer.RESOLVE):
             step = work.step or None
             yield item, operator.resolve(work.transaction, step, who=who, reason=reason)
         else:
-            finding = None if item.answer is Answer.CANCEL else tuple(item.steps)
+            finding = None if item.answer is LossAnswer.CANCEL else tuple(item.steps)
             groups[finding][work.transaction] = item
     for finding, group in groups.items():
         act = operator.cancel if finding is None else partial(operator.retry, served=finding)
@@ -211,7 +211,7 @@ def _apply(
                 yield group[result.transaction], result
 
 
-def _name_of(item: Item) -> tuple[str, str, Answer]:
+def _name_of(item: Item) -> tuple[str, str, LossAnswer]:
     return item.work.transaction, item.work.step, item.answer
 
 

@@ -1,8 +1,8 @@
 """Chooses the answer for each piece of work in doubt, from the providers' exports.
 
 An answer is certain only if the exports cover every provider of the work. The answers are given in
-the order of `Answer`, one kind at a time, because work that was not served must see the books as
-the lost run has left them. Otherwise it could charge an invoice that has been paid.
+the order of `LossAnswer`, one kind at a time, because work that was not served must see the books
+as the lost run has left them. Otherwise it could charge an invoice that has been paid.
 """
 
 from collections import defaultdict
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from raytx.admin.data.lost_payments import Comparison, ProviderSteps, family_of
+from raytx.admin.data.lost_payments import PaymentComparison, ProviderSteps, family_of
 from raytx.admin.data.payment_export import Payment, PaymentState
 from raytx.admin.data.reconcile import DoubtfulWork, Reconciliation
 from raytx.orchestrator.core.flows.progress import answers_of
@@ -20,7 +20,7 @@ from raytx.orchestrator.wire.messages import Tick
 from raytx.orchestrator.wire.replacements import plain_name
 
 
-class Answer(Enum):
+class LossAnswer(Enum):
     SERVED = auto()
     # The operator has compared the request of a served step with the provider's record.
     SAME_REQUEST = auto()
@@ -54,7 +54,7 @@ class Statements(NamedTuple):
 
 class Item(NamedTuple):
     work: DoubtfulWork
-    answer: Answer
+    answer: LossAnswer
     payments: Sequence[Payment] = ()
     # The finding, for a served transaction.
     steps: Sequence[str] = ()
@@ -63,7 +63,7 @@ class Item(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """Each piece of work is in one of the lists. `answers` is sorted by `Answer`."""
+    """Each piece of work is in one of the lists. `answers` is sorted by `LossAnswer`."""
 
     answers: list[Item]
     # These are certain, but must wait for `Statements.is_caught_up`, or for the other items.
@@ -74,23 +74,23 @@ class Plan(NamedTuple):
 
 
 def make_plan(
-    found: Reconciliation, comparison: Comparison, steps: ProviderSteps, said: Statements
+    found: Reconciliation, comparison: PaymentComparison, steps: ProviderSteps, said: Statements
 ) -> Plan:
     judge = _Judge(comparison, steps, said)
     items = _whole_retries([judge.item(work) for work in (*found.parked, *found.sleeping)])
-    plan = Plan([], [], [], [item for item in items if item.answer is Answer.UNKNOWN])
+    plan = Plan([], [], [], [item for item in items if item.answer is LossAnswer.UNKNOWN])
     certain = []
     for item in sorted(items, key=_position):
-        if item.answer is Answer.SAME_REQUEST and request_of(item) not in said.same_requests:
+        if item.answer is LossAnswer.SAME_REQUEST and request_of(item) not in said.same_requests:
             plan.to_compare.append(item)
-        elif item.answer is not Answer.UNKNOWN:
+        elif item.answer is not LossAnswer.UNKNOWN:
             certain.append(item)
     is_booked = not plan.to_compare and not any(map(_may_be_paid, plan.questions))
     for item in certain:
         is_ready = said.is_caught_up or not _waits_for_event(item.work)
-        if item.answer in (Answer.NOT_SERVED, Answer.RUN_LAST):
+        if item.answer in (LossAnswer.NOT_SERVED, LossAnswer.RUN_LAST):
             is_ready = said.is_caught_up and is_booked
-        if item.answer is Answer.RUN_LAST and (found.retried or plan.questions):
+        if item.answer is LossAnswer.RUN_LAST and (found.retried or plan.questions):
             is_ready = False
         (plan.answers if is_ready else plan.later).append(item)
     return plan
@@ -106,7 +106,9 @@ def request_of(item: Item) -> tuple[str, str]:
 
 
 class _Judge:
-    def __init__(self, comparison: Comparison, steps: ProviderSteps, said: Statements) -> None:
+    def __init__(
+        self, comparison: PaymentComparison, steps: ProviderSteps, said: Statements
+    ) -> None:
         self._by_identity = comparison.by_identity
         self._steps = steps
         self._said = said
@@ -121,20 +123,20 @@ class _Judge:
     def item(self, work: DoubtfulWork) -> Item:
         payments = self._new_payments(work)
         if reason := self._why_unknown(work, payments):
-            return Item(work, Answer.UNKNOWN, payments, reason=reason)
+            return Item(work, LossAnswer.UNKNOWN, payments, reason=reason)
         paid = [one for one in payments if one.state is PaymentState.PAID]
         if work.is_undone:
-            return Item(work, Answer.CANCEL, payments)
+            return Item(work, LossAnswer.CANCEL, payments)
         if _has_failed(work):
-            return Item(work, Answer.RESOLVE, payments, reason="your database has committed it")
+            return Item(work, LossAnswer.RESOLVE, payments, reason="your database has committed it")
         if paid and work.step:
-            return Item(work, Answer.STEP_DONE, payments)
+            return Item(work, LossAnswer.STEP_DONE, payments)
         return self._served(work, payments, paid) if paid else self._without_payment(work, payments)
 
     def _without_payment(self, work: DoubtfulWork, payments: Sequence[Payment]) -> Item:
         is_refunded = any(one.state is PaymentState.REFUNDED for one in payments)
         if reason := self._why_incomplete(work, work.providers or ()):
-            return Item(work, Answer.UNKNOWN, payments, reason=reason)
+            return Item(work, LossAnswer.UNKNOWN, payments, reason=reason)
         return _refunded(work, payments) if is_refunded else self._unserved(work, payments)
 
     def _new_payments(self, work: DoubtfulWork) -> list[Payment]:
@@ -181,13 +183,15 @@ class _Judge:
         steps = [one.step for one in paid]
         if not reason and (confirmation := _confirmation(work)):
             finding = with_confirmation(work.stored.served or steps, confirmation)
-            return Item(work, Answer.SAME_REQUEST, payments, finding)
+            return Item(work, LossAnswer.SAME_REQUEST, payments, finding)
         if not reason:
-            return Item(work, Answer.SERVED, payments, steps)
+            return Item(work, LossAnswer.SERVED, payments, steps)
         exposure = work.exposure
         is_awake = not exposure.is_asleep or exposure.awaits_lost_event
         may_resolve = is_awake and not any(call.must_roll_back for call in exposure.open_calls)
-        return Item(work, Answer.RESOLVE if may_resolve else Answer.UNKNOWN, payments, (), reason)
+        return Item(
+            work, LossAnswer.RESOLVE if may_resolve else LossAnswer.UNKNOWN, payments, (), reason
+        )
 
     def _why_not_repeated(
         self, work: DoubtfulWork, payments: Sequence[Payment], paid: Sequence[Payment]
@@ -208,11 +212,11 @@ class _Judge:
         family = family_of(begun.identity)
         if not work.step and self._paid_strays[family].intersection(work.providers or ()):
             reason = "a payment that no transaction has may be its own, as after a redrive"
-            return Item(work, Answer.UNKNOWN, payments, reason=reason)
+            return Item(work, LossAnswer.UNKNOWN, payments, reason=reason)
         if not work.providers and (self._strays[family] or work.committed_in):
-            return Item(work, Answer.ANCESTOR)
+            return Item(work, LossAnswer.ANCESTOR)
         is_run = isinstance(begun.origin, Tick) and not (work.step or work.exposure.is_asleep)
-        return Item(work, Answer.RUN_LAST if is_run else Answer.NOT_SERVED, payments)
+        return Item(work, LossAnswer.RUN_LAST if is_run else LossAnswer.NOT_SERVED, payments)
 
 
 def _why_unmatched(work: DoubtfulWork) -> str:
@@ -232,17 +236,17 @@ def _has_failed(work: DoubtfulWork) -> bool:
 
 def _refunded(work: DoubtfulWork, payments: Sequence[Payment]) -> Item:
     if work.if_cancelled is None or work.exposure.protection:
-        return Item(work, Answer.UNKNOWN, payments, reason="it was refunded, but cannot abort")
-    return Item(work, Answer.CANCEL, payments)
+        return Item(work, LossAnswer.UNKNOWN, payments, reason="it was refunded, but cannot abort")
+    return Item(work, LossAnswer.CANCEL, payments)
 
 
 def _whole_retries(items: Sequence[Item]) -> list[Item]:
     """A retry sends all parked steps of a transaction, so each of them needs an answer."""
-    unknown = {item.work.transaction for item in items if item.answer is Answer.UNKNOWN}
+    unknown = {item.work.transaction for item in items if item.answer is LossAnswer.UNKNOWN}
     reason = "a retry would also send another step, which has no answer"
     return [
-        item._replace(answer=Answer.UNKNOWN, reason=reason)
-        if item.answer is Answer.NOT_SERVED and item.work.transaction in unknown
+        item._replace(answer=LossAnswer.UNKNOWN, reason=reason)
+        if item.answer is LossAnswer.NOT_SERVED and item.work.transaction in unknown
         else item
         for item in items
     ]
@@ -265,10 +269,10 @@ def _waits_for_event(work: DoubtfulWork) -> bool:
 def _round(item: Item) -> tuple[int, int]:
     """Each run of a schedule waits until the payments of the earlier runs are in the books."""
     origin = item.work.stored.begun.origin
-    is_ancestor = item.answer is Answer.ANCESTOR
+    is_ancestor = item.answer is LossAnswer.ANCESTOR
     run_ms = origin.at_ms if is_ancestor and isinstance(origin, Tick) else 0
     # The answers up to RESOLVE do not depend on each other.
-    return max(item.answer.value, Answer.RESOLVE.value), run_ms
+    return max(item.answer.value, LossAnswer.RESOLVE.value), run_ms
 
 
 def _position(item: Item) -> tuple[int, int, int, str]:

@@ -57,7 +57,7 @@ class ManualEntry(msgspec.Struct, frozen=True):
     transaction: str = ""
 
 
-class Comparison(NamedTuple):
+class PaymentComparison(NamedTuple):
     by_identity: Mapping[str, Sequence[Payment]]
     strays: list[Payment]
     # The strays whose money has moved, and whose transactions may yet be started.
@@ -117,7 +117,7 @@ class PaymentMatcher:
         self._transactions: dict[str, str] = {}
         self._read_ms = 0
 
-    def compare(self, log: LogReader, found: Reconciliation) -> Comparison:
+    def compare(self, log: LogReader, found: Reconciliation) -> PaymentComparison:
         for begun in self._new_orders(log):
             if begun.identity in self._by_identity:
                 self._transactions[begun.identity] = begun.transaction
@@ -137,7 +137,7 @@ class PaymentMatcher:
                 (awaited if is_awaited else lost[payment.identity]).append(payment)
         by_hand = [ManualEntry(Mismatch.LOST, payments) for payments in lost.values()]
         by_hand += self._ended_orders(log)
-        return Comparison(self._by_identity, strays, awaited, by_hand)
+        return PaymentComparison(self._by_identity, strays, awaited, by_hand)
 
     def _new_orders(self, log: LogReader) -> Iterator[Begun]:
         since_ms = self._read_ms - CLOCK_SKEW_MS

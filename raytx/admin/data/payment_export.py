@@ -10,11 +10,14 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raytx.loadgen.tables.cells import AmbiguousError, Numbers
-from raytx.loadgen.tables.table import (
+from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.tables.cells import AmbiguousError, Numbers
+from raytx.tables.table import (
     READ_ERRORS,
     Table,
     TableError,
@@ -23,8 +26,6 @@ from raytx.loadgen.tables.table import (
     open_table,
     plain_name,
 )
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 
 
 class Column(StrEnum):
@@ -111,7 +112,7 @@ class FileSummary(NamedTuple):
     rows_without_reference: int
 
 
-class Export(NamedTuple):
+class PaymentExport(NamedTuple):
     files: list[FileSummary]
     payments: list[Payment]
 
@@ -125,7 +126,7 @@ class _Entry(NamedTuple):
     refunded: Decimal | None
 
 
-def read_export(files: Iterable[ExportFile], form: ExportFormat) -> Export:
+def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExport:
     """Read all files, and combine the rows of each reference.
 
     Raises:
@@ -142,18 +143,22 @@ def read_export(files: Iterable[ExportFile], form: ExportFormat) -> Export:
     for _, name in form.columns:
         if plain_name(name) not in used:
             raise invalid_input(f"--column: no file has the column {name!r}")
-    return Export(summaries, [_combined(found) for found in by_reference.values()])
+    return PaymentExport(summaries, [_combined(found) for found in by_reference.values()])
 
 
 def _read_file(file: ExportFile, form: ExportFormat) -> tuple[FileSummary, dict[str, list[_Entry]]]:
-    names = [name for _, name in form.columns]
-    names += (name for usual in USUAL_NAMES.values() for name in usual)
     try:
-        with open_table(file.path, form.table, set(map(plain_name, names))) as table:
+        with open_table(file.path, form.table, partial(_is_header, form)) as table:
             return _FileReader(file, form, table).read()
     except (TableError, *READ_ERRORS) as error:
         problem = getattr(error, "strerror", None) or error
         raise invalid_input(f"--payments: {file.path}: {problem}") from None
+
+
+def _is_header(form: ExportFormat, cells: Sequence[str]) -> bool:
+    given = (name for column, name in form.columns if column is Column.REFERENCE)
+    names = set(map(plain_name, (*given, *USUAL_NAMES[Column.REFERENCE])))
+    return not names.isdisjoint(map(plain_name, cells))
 
 
 class _FileReader:

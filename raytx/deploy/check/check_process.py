@@ -61,7 +61,7 @@ from raytx.orchestrator.app_code.user_code import describe_failure, failed_in_ap
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.application.input_shape import Shape, shape_of
 from raytx.orchestrator.application.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
-from raytx.orchestrator.core.load.admission import newest
+from raytx.orchestrator.definitions.definition import newest
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, InvariantViolation, RaytxError, config_error
 from raytx.orchestrator.patience import stretched

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.input_shape import Shape
-from raytx.orchestrator.core.load.admission import newest
+from raytx.orchestrator.definitions.definition import newest
 from raytx.orchestrator.definitions.flow import Flow
 
 Schema = dict[str, Any]

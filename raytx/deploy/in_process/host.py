@@ -26,8 +26,8 @@ from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.deploy.databases.unexplained_receipts import notice_restore
 from raytx.deploy.in_process.actor_group import ActorGroup
-from raytx.deploy.in_process.incarnation import LOCK_KEEPER
 from raytx.deploy.in_process.loaded_code import imported_files, loaded_definitions
+from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.deploy.input_rules import decimal_context_of
 from raytx.deploy.launch import Supervision, check_settings, launches_of, new_record, prepare_place
 from raytx.deploy.processes.leftovers import (

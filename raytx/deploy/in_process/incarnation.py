@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import decimal
-import os
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Coroutine
-from contextlib import nullcontext, suppress
-from contextvars import Context, copy_context
+from contextlib import suppress
+from contextvars import Context
 from functools import partial
-from pathlib import Path
-from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 from weakref import WeakSet
 
@@ -33,7 +29,9 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.deploy.in_process.actor_writer import ActorWriter
 from raytx.deploy.in_process.external_calls import AppLoopThread
+from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.deploy.in_process.loop import LIFETIME, ActorEnded, DebuggerClock, Lifetime, SharedLoop
 from raytx.lending.concurrency.forks import after_fork
 from raytx.orchestrator.app_code.user_code import is_app_error, use_decimal_context_here
@@ -45,11 +43,9 @@ from raytx.orchestrator.rpc.shortcuts import Receive, Shortcut
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.sqlite.tables import SqliteTables
-from raytx.orchestrator.storage.system import keep_read_lock
 from raytx.orchestrator.storage.tables import Tables
-from raytx.orchestrator.storage.writer_thread import QUICK_JOBS, QUICK_S, Job, Writer
+from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import ActorEvents, send_events_to
 from raytx.orchestrator.telemetry.traffic_log import TrafficLog, open_traffic_log
 from raytx.orchestrator.telemetry.watchdog import Watchdog
@@ -58,17 +54,6 @@ from raytx.orchestrator.transaction_log.store import LogStore
 
 # The loops on which external calls set their services' crash marks.
 _MARKING: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
-
-# Jobs move to the thread when those that waited outnumber the others by this much.
-WAITS_MAX = 4
-# A job that takes this long moves the next jobs to the thread at once.
-SLOW_S = 0.1
-# After this many jobs in the thread, the loop is tried again.
-THREAD_JOBS = 64
-
-# The bytes that every user of a database keeps locked, as (start, length), by the file's suffix.
-# See https://sqlite.org/walformat.html.
-_IN_USE = {"": (0x4000_0002, 510), "-shm": (128, 1)}
 
 
 class Surroundings(Protocol):
@@ -333,103 +318,4 @@ def _raise(error: BaseException) -> NoReturn:
     raise error
 
 
-class ActorWriter(Writer):
-    """A writer whose jobs run in the actor's context, and only until the actor has ended.
-
-    All threads here share one interpreter lock, so a thread helps only with jobs that wait, such as
-    a commit on a slow disk. Short jobs therefore run on the event loop until they are seen to wait.
-    The time that a job takes in the thread says little, because it includes waiting for that lock.
-    """
-
-    def __init__(self, name: str, failed: Callable[[BaseException], None], owner: Lifetime) -> None:
-        self._owner = owner
-        self._context = copy_context()
-        # Both are kept by `Job.syncs`.
-        self._waits = {True: 0, False: 0}
-        self._thread_jobs_left = {True: QUICK_JOBS, False: QUICK_JOBS}
-        super().__init__(name, partial(_report, owner, failed))
-
-    @property
-    def own_thread(self) -> threading.Thread:
-        return self._thread
-
-    def stop(self) -> None:
-        """Drop the queued jobs, and let the thread exit after its current job."""
-        self._closed = True
-        self._hand_over(None)
-
-    def _will_be_quick(self, job: Job) -> bool:
-        return self._thread_jobs_left[job.syncs] <= 0
-
-    def _run_in_thread(self, queue: SimpleQueue[Job | None]) -> None:
-        # The loop may be closed when a job returns long after the deployment was stopped.
-        with suppress(RuntimeError):
-            self._context.run(super()._run_in_thread, queue)
-
-    def _timed(self, job: Job) -> Any:
-        if self._owner.is_over:
-            raise ActorEnded
-        began_s = time.perf_counter()
-        began_cpu_s = time.thread_time()
-        # A fork pauses the loop itself.
-        with nullcontext() if self._on_loop else FORK_GATE, self.jobs:
-            value = job.work()
-        took_s = time.perf_counter() - began_s
-        kind = job.syncs
-        if not self._on_loop:
-            self._thread_jobs_left[kind] -= 1
-        elif took_s > QUICK_S and took_s - (time.thread_time() - began_cpu_s) > QUICK_S:
-            self._waits[kind] += 1
-        elif job.writes:
-            self._waits[kind] = max(self._waits[kind] - 1, 0)
-        if self._waits[kind] >= WAITS_MAX or (took_s > SLOW_S and job.short):
-            self._waits[kind] = 0
-            self._thread_jobs_left[kind] = THREAD_JOBS
-        return value
-
-    def _finish(self, job: Job, value: Any) -> None:
-        if not self._owner.is_over:
-            super()._finish(job, value)
-
-
-def _report(owner: Lifetime, failed: Callable[[BaseException], None], error: BaseException) -> None:
-    if not owner.is_over:
-        with suppress(ActorEnded):
-            failed(error)
-
-
-class LockKeeper:
-    """Duplicates those locks in a form that only its own descriptors can release.
-
-    SQLite uses POSIX locks, and a process loses those when it closes any descriptor of the file,
-    for example while it copies the data directory. Another program would then take itself for the
-    database's last user and delete the write-ahead log, which holds the latest commits. See
-    https://sqlite.org/howtocorrupt.html, section 2.2.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._locked: dict[tuple[Path, int], int] = {}
-
-    def keep(self, database: Path) -> None:
-        """Lock the files of a database that this process has just opened."""
-        for suffix, (start, length) in _IN_USE.items():
-            path = database.with_name(database.name + suffix)
-            # A disk error makes the next owner replace the file, so the inode is part of the key.
-            key = (path, path.stat().st_ino)
-            with self._lock:
-                if (
-                    key not in self._locked
-                    and (fd := keep_read_lock(path, start, length)) is not None
-                ):
-                    self._locked[key] = fd
-
-    def release(self, directory: Path) -> None:
-        """Release the locks in a data directory, whose databases must be closed by now."""
-        with self._lock:
-            for key in [key for key in self._locked if key[0].parents[1] == directory]:
-                os.close(self._locked.pop(key))
-
-
-LOCK_KEEPER = LockKeeper()
 after_fork(LOCK_KEEPER.__init__)  # type: ignore[misc]

@@ -9,8 +9,7 @@ import pytest
 from databases.banks import new_database, sql, transfer
 from databases.incidents import purchase
 from polling import WAIT_S, until
-from raytx.orchestrator.core.locks.locking_steps import EXECUTIONS_PER_WAKE
-from raytx.orchestrator.wire.messages import first_execution
+from raytx.orchestrator.wire.messages import EXECUTIONS_PER_WAKE, first_execution
 
 pytestmark = pytest.mark.each_dialect
 

@@ -18,8 +18,8 @@ from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
-from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.telemetry.event_log import Traceback
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot

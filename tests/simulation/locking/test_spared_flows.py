@@ -13,8 +13,8 @@ from pydantic import BaseModel
 from raytx import App, Call, Flow, NotYet, Service, Tx
 from raytx.orchestrator.core.locks import spared_flows
 from raytx.orchestrator.core.policy import locks
-from raytx.orchestrator.core.policy.locks import STANDSTILL_MS
 from raytx.orchestrator.core.policy.verdicts import Rerun, RuleName
+from raytx.orchestrator.shared_policy.services import STANDSTILL_MS
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.testing import Simulator, Workload
 from simulation.club_cluster import Driven

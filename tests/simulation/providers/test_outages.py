@@ -8,8 +8,9 @@ import pytest
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.databases.web import outcomes
 from raytx.orchestrator.core.flows import unanswered_steps
-from raytx.orchestrator.core.policy import calls, failures, locks
+from raytx.orchestrator.core.policy import failures, locks
 from raytx.orchestrator.core.state.execution import Execution
+from raytx.orchestrator.shared_policy import call_budget
 from raytx.testing import Options
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from simulation import outages
@@ -34,7 +35,7 @@ def test_an_order_outlasts_an_outage(plan):
         ((outcomes, "settled", lambda found, _: found), ("site", "charge"), 10, "charges"),
         ((Sweeper, "_note_programs", lambda *_: None), ("shop", "no charge"), 10, "waited"),
         ((Execution, "note_call_after_sql", lambda *_: None), ("shop", "charge"), 10, "charges"),
-        ((calls.CallBudget, "pause_ms", 0), ("yielding_site", "charge"), 20, "sixth time"),
+        ((call_budget.CallBudget, "pause_ms", 0), ("yielding_site", "charge"), 20, "sixth time"),
         ((locks, "LAST_TRY_PARTS", 10**9), ("yielding_site", "charge"), 30, "ended"),
         ((locks, "STALL_MS_MAX", 10**9), ("site", "charge"), 70, "waited"),
         ((failures, "OUTAGE_MS_MAX", 10**9), ("site", "no caller"), 70, "waited"),

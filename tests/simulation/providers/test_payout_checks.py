@@ -8,10 +8,11 @@ import pytest
 
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.pivots import Pivots
-from raytx.orchestrator.core.policy import calls, pivots, redrive_rules
+from raytx.orchestrator.core.policy import pivots, redrive_rules
 from raytx.orchestrator.core.policy.pivots import Protection
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
+from raytx.orchestrator.shared_policy import call_budget
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.payouts import Payouts, simulator
 from simulation.planted import instead
@@ -26,7 +27,7 @@ def stages_to_wait(stages):
 
 
 def a_rewind_replaces_a_pivot():
-    return replaced_code(calls.count_to_wait, stages_to_wait)
+    return replaced_code(call_budget.count_to_wait, stages_to_wait)
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from raytx.orchestrator.core.commit import delivery
 from raytx.orchestrator.core.policy import calls, parking
 from raytx.orchestrator.core.policy.verdicts import RuleName, StopReplacing
 from raytx.orchestrator.core.recovery import lost_flows
+from raytx.orchestrator.shared_policy import call_budget
 from simulation import invoices, popular_rows, purchases
 from simulation.planted import begun_apart
 
@@ -29,7 +30,7 @@ def never_replace(call, step):
 BUGS = {
     "serialization failures alone": (
         popular_rows,
-        patch.object(calls, "_stale_at", lambda _: ""),
+        patch.object(call_budget, "_stale_at", lambda _: ""),
         7,
     ),
     "keep changing while it calls": (popular_rows, _NEVER_ALONE, 7),

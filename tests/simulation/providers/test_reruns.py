@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.flows.parts import identity_of, logged_step_of
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.core.policy import calls
+from raytx.orchestrator.shared_policy import call_budget
 from raytx.testing import Options
 from simulation import generated, generated_sql
 from simulation.generated import BLOCK, FOCUSED, RERUNS
@@ -46,7 +46,12 @@ def reusing_refusals():
             {"transactions": 3, "decline": 0.3, "database_errors": 0.1},
             "commits on a stale answer",
         ),
-        (patch.object(calls, "UNANSWERED_REPLACEMENTS_MAX", 0), generated, OUTAGE, "E_FINGERPRINT"),
+        (
+            patch.object(call_budget, "UNANSWERED_REPLACEMENTS_MAX", 0),
+            generated,
+            OUTAGE,
+            "E_FINGERPRINT",
+        ),
     ],
 )
 def test_a_planted_bug_is_found(bug, workload, options, words) -> None:

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.core.policy import tries
+from raytx.orchestrator.shared_policy import tries
 from raytx.orchestrator.wire.messages import ActKind
 from simulation.box_office import (
     BUG,

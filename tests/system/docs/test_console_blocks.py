@@ -102,6 +102,8 @@ def test_the_shop_is_watched_and_loaded(tmp_path):
             "--report report.html", {"D --duration 10 --warm-up 2": "shop-data --orders 20"}
         )
         assert json.loads((tmp_path / "result.json").read_text())["committed"] == 20
+        shorter = {"--data D": "--data shop-data --orders 20", "--shards 1,2": ""}
+        assert "ok in all 4 runs" in shell.follow("--report curve.html", shorter)
         shell.follow(
             "--webhook",
             {

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from raytx.cli.top import frame, view
-from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.wire.statuses import ActorStatus, read_status
 

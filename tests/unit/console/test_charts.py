@@ -18,7 +18,7 @@ from raytx.console.charts import (
     plots,
 )
 from raytx.console.pages import flow_metrics
-from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
 from raytx.orchestrator.wire.statuses import ActorStatus
 from unit.growth import LINEAR, growth

@@ -27,6 +27,7 @@ RUN_BY = {
         "curl -H @- http://127.0.0.1:8400",
         "raytx console",
         "--report report.html",
+        "--report curve.html",
         "--webhook",
         "CREATE ROLE shop",
         "--data rehearsal",

@@ -5,7 +5,7 @@ import msgspec
 from manual import block_with
 from raytx.actors.runtime.databases.web.envelope import WebEnvelope, WebOutcome, WebReply
 from raytx_web.envelope import parse
-from raytx_web.transaction import resolved
+from raytx_web.references import resolved
 
 
 def test_the_reference_in_the_envelope_leads_to_the_id_in_the_answer():

@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import Final
 
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry, request_of
-from raytx.orchestrator.core.policy import services as rules
+from raytx.orchestrator.shared_policy import services as rules
 from raytx.orchestrator.wire.messages import A_ROW, SEAL
 
 # A holder counts as stuck once it has been waited for this long.

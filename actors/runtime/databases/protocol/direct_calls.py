@@ -28,8 +28,8 @@ from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Receipt
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.core.policy import services as rules
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.shared_policy import services as rules
 from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
 from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of
 from raytx.orchestrator.wire.messages import Command, Kind, Status

@@ -13,7 +13,7 @@ line then lets more of them run at once. A row that changes hands slowly gets a 
 that its losers do not delay those of other rows.
 
 A run that loses while no other flow of the service commits has lost to an *outsider*, which is
-another program or service. No line can make that wait; `policy/services` says what follows.
+another program or service. No line can make that wait; `shared_policy/services` says what follows.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
 from raytx.actors.runtime.databases.protocol.entries import LineName, SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause, LineTurn
 from raytx.actors.runtime.databases.protocol.likely_losers import LikelyLosers
-from raytx.orchestrator.core.policy import services as rules
-from raytx.orchestrator.core.policy.services import Losses
+from raytx.orchestrator.shared_policy import services as rules
+from raytx.orchestrator.shared_policy.services import Losses
 
 # A rerun that has taken this long keeps nobody waiting, because its call may hang.
 TURN_MS_MAX: Final = 5_000

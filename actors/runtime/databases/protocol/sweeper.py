@@ -23,7 +23,7 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 from raytx.actors.runtime.databases.protocol.rerun_lines import note_wait
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, Handled, Work
-from raytx.orchestrator.core.policy.locks import STANDSTILL_MS
+from raytx.orchestrator.shared_policy.services import STANDSTILL_MS
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,

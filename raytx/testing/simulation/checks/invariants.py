@@ -10,11 +10,11 @@ from raytx.admin.audit.rules import Found, judge, judge_unknown, plan_of, rows_o
 from raytx.orchestrator.application.app import rules_of
 from raytx.orchestrator.application.participant import LedgerReader
 from raytx.orchestrator.core.flows.progress import answers_of
-from raytx.orchestrator.core.policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.definition import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.shared_policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import is_id, oldest_id

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from raytx.orchestrator.app_code.user_code import tracebacks_collected
-from raytx.orchestrator.core.load.admission import newest
+from raytx.orchestrator.definitions.definition import newest
 from raytx.testing.budget import checkpoint
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.stores.storage import InitialState

@@ -10,9 +10,9 @@ from datetime import datetime, timedelta
 import pytest
 
 from raytx.loadgen.clients.arrivals import NS, read_arrivals
-from raytx.loadgen.tables.cells import DecimalMark, TimeUnit
-from raytx.loadgen.tables.table import TableFormat
 from raytx.orchestrator.errors import DefiniteError
+from raytx.tables.cells import DecimalMark, TimeUnit
+from raytx.tables.table import TableFormat
 from unit.loadgen.workbook_file import write_workbook
 
 BEGIN = datetime(2011, 3, 28, 22, 58)  # noqa: DTZ001 - without a zone, as people have them

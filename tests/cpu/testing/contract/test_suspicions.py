@@ -30,7 +30,7 @@ from raytx import (
 from raytx.cli.main import cli
 from raytx.hazards.rules import hazard_in
 from raytx.testing import check_app, check_service, given, provider_books
-from raytx.testing.contract import flows, provider_calls
+from raytx.testing.contract import flows, forked
 
 
 class Stay(BaseModel):
@@ -189,7 +189,7 @@ def test_a_handler_that_never_recovers_from_a_failed_call_gets_a_note(monkeypatc
         except OSError:
             await reaction()
 
-    monkeypatch.setattr(provider_calls, "SILENCE_S_MAX", 1)
+    monkeypatch.setattr(forked, "SILENCE_S_MAX", 1)
     report = check_service(deposits(hold=send), {"take": [Stay(guest="a")]}, cases=0)
     assert report.ok is True
     assert report.warnings == ()

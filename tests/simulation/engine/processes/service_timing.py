@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, cast
 
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS
-from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.shard.service_channel import ServiceChannel
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Staged

@@ -19,7 +19,7 @@ from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.timers import BUCKET_MS, Timers
-from raytx.orchestrator.definitions.definition import check_key, encode_plain
+from raytx.orchestrator.definitions.definition import check_key, encode_plain, newest
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.settings import SERVICE_LIMITS
 from raytx.orchestrator.errors import ErrorCode
@@ -429,8 +429,8 @@ def test_new_transactions_run_the_highest_version() -> None:
     one = saga()
     two = saga(version=2)
     other = Saga(name="other", input=Input, steps=[step("a")])
-    assert admission.newest([two, one, other]) == {"sample": two, "other": other}
-    assert admission.newest([one, two]) == {"sample": two}
+    assert newest([two, one, other]) == {"sample": two, "other": other}
+    assert newest([one, two]) == {"sample": two}
 
 
 def test_any_exception_in_a_validator_counts_as_invalid_input() -> None:

@@ -6,10 +6,11 @@ import pytest
 from msgspec.structs import astuple
 
 from raytx import RetryPolicy
-from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts, Histogram
+from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts
 from raytx.orchestrator.core.effects import Effects, LogEvent
 from raytx.orchestrator.core.state.views import TRIES_MIN
 from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import (

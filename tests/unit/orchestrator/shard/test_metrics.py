@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from raytx.orchestrator.core.counters import OTHER, Histogram
+from raytx.orchestrator.core.counters import OTHER
 from raytx.orchestrator.core.effects import Effects, LogEvent
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.shard.metrics import SERIES_MAX, ShardMeter
 from raytx.orchestrator.telemetry.metrics import series, total

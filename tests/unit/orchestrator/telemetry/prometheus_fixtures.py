@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.wire.statuses import ActorStatus
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts, Histogram
+from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts
+from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.telemetry.export import Exporter, Labels, samples
 from raytx.orchestrator.telemetry.metrics import (
     MetricsSnapshot,

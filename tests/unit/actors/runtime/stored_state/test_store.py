@@ -12,9 +12,9 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState, finished, tom
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.application.participant import ServiceAudit, StepState
-from raytx.orchestrator.core.policy.late_requests import LateRollback
-from raytx.orchestrator.core.policy.provider_keys import CallNote
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.shared_policy.late_requests import LateRollback
+from raytx.orchestrator.shared_policy.provider_keys import CallNote
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
 from raytx.orchestrator.wire.messages import Kind

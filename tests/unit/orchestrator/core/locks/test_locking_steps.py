@@ -13,7 +13,7 @@ from raytx.orchestrator.definitions.definition import RollbackOrder, decode_plai
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.shard.service_channel import ServiceChannel
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     Caution,

@@ -212,7 +212,7 @@ def test_an_upgrade_does_not_revive_an_old_loss(monkeypatch, is_delayed, is_upgr
                 bench.wait(DAY_MS)
         assert bench.stored(key).decided.commits == ["take"]
         sent = [command for command in bench.sent if command.transaction == bench.id(key)]
-        start = _request_of(0, sent[-1])
+        start = _request_of(0, sent[-1], sender=None)
         bench.run(bench.core.submit([(ReplyTo(key, 0), start)], bench.now_ms))
     # The first delay has passed by the time of the retry.
     assert parked == [1, 2, 3, 4, 5][: parks + is_delayed]

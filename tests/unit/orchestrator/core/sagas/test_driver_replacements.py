@@ -5,8 +5,8 @@ from itertools import count
 import pytest
 
 from raytx import RollbackOrder, Saga, Step
-from raytx.orchestrator.core.policy.calls import REPLACEMENTS_MAX
 from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
+from raytx.orchestrator.shared_policy.call_budget import REPLACEMENTS_MAX
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply
 

@@ -14,7 +14,7 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 from raytx.actors.runtime.handlers.suspects import Mark
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.core.policy.services import LOST_RUNS_TO_PAUSE
+from raytx.orchestrator.shared_policy.services import LOST_RUNS_TO_PAUSE
 from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
 from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of, oldest_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status

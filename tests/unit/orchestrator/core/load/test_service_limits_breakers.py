@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raytx.orchestrator.core.load.circuit_breaker import PROBES
+from raytx.orchestrator.shared_policy.circuit_breaker import PROBES
 from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
 from unit.orchestrator.core.circuit_breaker_in_coordinator_fixtures import OFFERED, down

@@ -20,6 +20,8 @@ LOST_WORK_MS_TO_ALONE: Final = 2_000
 # An order that has lost to other programs for this long would probably go on until its deadline.
 STARVED_MS: Final = 3_000
 _MISTAKES: Final = (ErrorCode.SERVICE_DEFINITION, ErrorCode.INVALID_INPUT, ErrorCode.TOO_LARGE)
+# A spared flow gives way without a known deadlock once its wait has made no progress for this long.
+STANDSTILL_MS: Final = 5_000
 
 
 class Losses(NamedTuple):

@@ -1,15 +1,15 @@
 """What follows when one try of a subflow's `do` or `undo` has aborted.
 
-A further try calls its providers under new keys, so the limits of `calls` cover all tries together.
+A further try calls its providers under new keys, so `call_budget` limits all tries together.
 """
 
 from enum import Enum, auto
 from typing import Final
 
-from raytx.orchestrator.core.policy import bugs, calls
-from raytx.orchestrator.core.policy.failures import OUTAGES
-from raytx.orchestrator.core.policy.standing import RUN_AS_STARTED
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.shared_policy.call_budget import LOST_CALLS_MAX, CallBudget, budget_of
+from raytx.orchestrator.shared_policy.failure_codes import BUG_CODES, OUTAGES
+from raytx.orchestrator.shared_policy.standing import RUN_AS_STARTED
 from raytx.orchestrator.wire.messages import ChildTerms, KeyCount, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.subflows import RunsAs
@@ -18,6 +18,7 @@ from raytx.orchestrator.wire.subflows import RunsAs
 QUICK_TRIES: Final = 20
 PAUSE_MS_PER_TRY = 10_000
 PAUSE_MS_MAX = 3_600_000
+UNDO_TERMS: Final = ChildTerms(RunsAs.STARTED)
 # These codes are refusals, like the app's own. Any other code of raytx means a bug or an outage.
 _REFUSALS: Final = (ErrorCode.TOO_LITTLE, ErrorCode.TOO_LARGE, ErrorCode.CANCELLED)
 _TROUBLES: Final = frozenset(ErrorCode).difference(_REFUSALS)
@@ -43,7 +44,7 @@ def after_do(end: OutcomeMessage, terms: ChildTerms, *, has_no_caller: bool) -> 
         return Sequel.TRY_AGAIN
     if _is_catchable(end, terms):
         return Sequel.FAIL_STEP
-    is_bug = terms.fails_fast and end.code in bugs.CODES
+    is_bug = terms.fails_fast and end.code in BUG_CODES
     return Sequel.ABORT_ORDER if end.keys.has_called or is_bug else Sequel.TRY_AGAIN
 
 
@@ -52,9 +53,7 @@ def is_refusal(end: OutcomeMessage) -> bool:
     return end.status is OutcomeStatus.ABORTED and end.code not in _TROUBLES
 
 
-def keys_after(
-    budget: calls.CallBudget, code: str, *, has_called: bool, has_answer: bool
-) -> KeyCount:
+def keys_after(budget: CallBudget, code: str, *, has_called: bool, has_answer: bool) -> KeyCount:
     """Count the keys up to an aborted try. A call that has merely timed out may have charged."""
     is_answered = has_called and (has_answer or code not in OUTAGES)
     used = budget.since_wait + 1 if has_called else budget.since_wait
@@ -73,15 +72,15 @@ def is_out_of_keys(keys: KeyCount, terms: ChildTerms, *, frees_rows: bool) -> bo
     if not keys.has_called:
         return False
     has_caller = terms.runs_as not in RUN_AS_STARTED
-    is_sixth_call = frees_rows and has_caller and keys.total > calls.LOST_CALLS_MAX
-    return is_sixth_call or calls.budget_of((), keys).exceeds_usual_limit
+    is_sixth_call = frees_rows and has_caller and keys.total > LOST_CALLS_MAX
+    return is_sixth_call or budget_of((), keys).exceeds_usual_limit
 
 
 def pause_ms(number: int, keys: KeyCount) -> int:
     """Return the pause after a try. It keeps a short outage from using up the keys."""
-    spare = calls.LOST_CALLS_MAX
+    spare = LOST_CALLS_MAX
     late_keys = KeyCount(max(keys.total - spare, 0), max(keys.answered - spare, 0))
-    for_keys_ms = calls.budget_of((), late_keys).pause_ms if keys.has_called else 0
+    for_keys_ms = budget_of((), late_keys).pause_ms if keys.has_called else 0
     return max(for_keys_ms, min((number - QUICK_TRIES) * PAUSE_MS_PER_TRY, PAUSE_MS_MAX))
 
 

@@ -6,7 +6,7 @@ from decimal import Decimal
 
 import pytest
 
-from raytx.loadgen.tables.cells import NS, AmbiguousError, DecimalMark, Numbers, date_reader
+from raytx.tables.cells import NS, AmbiguousError, DecimalMark, Numbers, date_reader
 
 
 def numbers(mark=None, *, point_is_usual=False):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.orchestrator.core.policy.late_requests import first_repeat, next_repeat
+from raytx.orchestrator.shared_policy.late_requests import first_repeat, next_repeat
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raytx.orchestrator.core.load.circuit_breaker import (
+from raytx.orchestrator.definitions.settings import BreakerPolicy
+from raytx.orchestrator.shared_policy.circuit_breaker import (
     PROBES,
     QUIET_PROBES,
     WINDOW_MS,
@@ -15,7 +16,6 @@ from raytx.orchestrator.core.load.circuit_breaker import (
     BreakerState,
     Cause,
 )
-from raytx.orchestrator.definitions.settings import BreakerPolicy
 
 POLICY = BreakerPolicy(failures=3, silent_ms=4_000, probe_ms=1_000)
 
