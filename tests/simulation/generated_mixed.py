@@ -302,9 +302,8 @@ class MixedWorkload(Workload):
         if rng.between("restores", 0, 4) == 0:
             downtime_ms = rng.pick("downtime", (60_000, 60_000, 2 * DAY_MS))
             options = replace(options, restore_after_ms=downtime_ms, clock_jump_ms=0)
-            # The simulated operator may never close the loss, for which scheduled runs would wait.
             # The check of payments takes a late copy of a prepare for a changed request.
-            options = replace(options, ticks=False, hang=0.0)
+            options = replace(options, hang=0.0)
         return generated.with_redrives(options, rng)
 
     def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:
