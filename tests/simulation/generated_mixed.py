@@ -58,6 +58,8 @@ PIVOTS = ("pay", "remind")
 SENDS = ("start", "signal", "after_commit", "batch")
 KINDS = (*STEPS, *WAITS, *PIVOTS, *SENDS, "turn", "subflow", "attempt", "gather")
 # The rules of the manual.
+_LOCKING = frozenset({"lock", "sql"})
+_HOLDING_NOTHING = frozenset(KINDS) - {"hold", "call", "defaults", "direct", "subflow"}
 _NOT_AFTER_LOCKS = frozenset({"turn", "subflow", "direct", "kept", "database query"})
 _NOT_AFTER_SQL = frozenset({*WAITS, *PIVOTS})
 _NOT_IN_BLOCKS = frozenset({*PIVOTS, "turn", "subflow", "kept"})
@@ -100,20 +102,24 @@ class _Planner:
         if kind in STEPS:
             return Stage("gather", [[self._task(kind)]], catches)
         if kind == "gather":
-            left_out = (left_out or self._not_in_block()) | frozenset(KINDS).difference(STEPS)
+            left_out = self._in_block(left_out) | frozenset(KINDS).difference(STEPS)
             return Stage("gather", [[self._task(self._kind(left_out))] for _ in range(2)], catches)
         if kind == "attempt":
-            left_out = self._not_in_block() | {"attempt"}
+            left_out = self._in_block(left_out) | {"attempt"}
             body = [self.stage(left_out) for _ in range(draw.randint(1, 2))]
             return Stage("attempt", body=[*body, Stage("abort", choice=draw.randrange(3))])
         if kind == "turn":
-            self._excluded.add("turn")
+            return self.turn()
         ms = draw.choice((0, 20, 20, 600, 600, 3 * DAY_MS))
         return Stage(kind, (), catches, ms, draw.randrange(1_000))
 
-    def _not_in_block(self) -> frozenset[str]:
+    def turn(self) -> Stage:
+        self._excluded.add("turn")
+        return Stage("turn", choice=self._draw.randrange(4))
+
+    def _in_block(self, left_out: frozenset[str]) -> frozenset[str]:
         """A direct step or a database's query shares no block with a step that takes locks."""
-        return _NOT_IN_BLOCKS | self._draw.choice((_NOT_AFTER_LOCKS, {"lock", "sql"}))
+        return _NOT_IN_BLOCKS | (left_out or self._draw.choice((_NOT_AFTER_LOCKS, _LOCKING)))
 
     def _kind(self, left_out: frozenset[str]) -> str:
         allowed = [kind for kind in self._kinds if kind not in left_out | self._excluded]
@@ -122,7 +128,7 @@ class _Planner:
     def _task(self, kind: str) -> int:
         draw = self._draw
         service, operation = map(draw.choice, STEPS[kind])
-        if kind in ("lock", "sql"):
+        if kind in _LOCKING:
             self._excluded |= _NOT_AFTER_LOCKS
         if kind == "sql":
             self._excluded |= _NOT_AFTER_SQL
@@ -139,12 +145,18 @@ def plan_of(flow: str, number: int) -> Plan:
     draw = random.Random(f"mixed {flow == 'child'} {number}")
     style = random.Random(f"mixed style {number // BLOCK}")
     kinds = style.sample(KINDS, style.choice((3, 5, 8, len(KINDS))))
-    kinds += ["turn"] * style.choice((0, len(kinds))) + ["batch"] * style.choice((0, 0, 2))
+    kinds += ["batch"] * style.choice((0, 0, 2))
     if flow == "child":
         # A batch waits for its children, which must not start others without end.
         kinds = [kind for kind in kinds if kind not in ("start", "signal", "batch")]
     planner = _Planner(draw, kinds)
-    stages = [planner.stage() for _ in range(draw.randint(2, 5))]
+    stages = []
+    if style.random() < 0.6:
+        # All flows of this block contend for turns, most of them while they hold something.
+        stages += [planner.stage(_HOLDING_NOTHING) for _ in range(draw.choice((0, 1, 1, 1)))]
+        stages += [planner.stage(_LOCKING | {"turn"}) for _ in range(draw.choice((0, 0, 1)))]
+        stages.append(planner.turn())
+    stages += [planner.stage() for _ in range(draw.randint(2, 5) - len(stages))]
     if draw.random() < 0.3:
         stages.append(Stage("abort", choice=draw.randrange(3)))
     return Plan(planner.tasks, stages)
