@@ -1,6 +1,6 @@
-"""One database fails over five times under load, and an operator follows the manual's five steps.
+"""One database fails over five times under load, and an operator follows the manual.
 
-Run it by name, with -s to see how many orders were parked.
+Run it by name, with -s to see the operator's answers.
 """
 
 import json
@@ -125,10 +125,11 @@ class ImpatientCustomers:
         self.transfers.append(order)
 
     def repeat(self, order):
-        with suppress(RaytxError):
+        try:
             self._site.client.submit("by_card", {"id": order}, key=order).outcome(1)
-            return True
-        return False
+        except RaytxError as error:
+            return error.code == "E_KEY_LOST"
+        return True
 
     def _buy(self):
         while not self._stop.is_set():
@@ -147,67 +148,57 @@ def raytx(*words):
 
 
 class RunbookOperator:
-    """Follows "With one database". Its first step, after a failover, is to leave raytx running."""
+    """Follows the manual, whose first step after a failover is to leave raytx running."""
 
     def __init__(self, site, customers):
-        self.parked = Counter()
+        self.answers = Counter()
         self._site = site
         self._customers = customers
-        self._counted = set()
 
     def recover(self):
         until(lambda: raytx("reconcile")["losses"])
-        self._send_events_again()
-        until(self._answer_and_close)
-        assert raytx("audit")["ok"]
-
-    def _send_events_again(self):
+        self._reconcile()
         for order in self._customers.transfers:
             self._site.client.signal("paid", True, key=order).answer(WAIT_S)
+        until(self._catch_up)
+        assert raytx("audit")["ok"]
 
-    def _answer_and_close(self):
+    def _catch_up(self):
+        """Submit the lost orders again, and close the loss once none is left."""
         self._site.keep_running()
-        found = raytx("reconcile")
-        captured = calls("captured")
-        commands = defaultdict(list)
-        for work in (*found["parked"], *found["sleeping"]):
-            _, verb, transaction, *options = self._advice(work, captured).split()
-            commands[verb, *options].append(transaction)
-        for (verb, *options), transactions in commands.items():
-            for chosen in [transactions] if verb == "retry" else zip(transactions):
-                raytx(verb, *chosen, *options)
-        if commands:
-            return False
-        self._enter_by_hand(captured)
-        return run_command("reconcile", "--close").returncode == 0
+        found = self._reconcile("--caught-up")
+        orders = {key[:32]: order for order, keys in calls("captured").items() for key in keys}
+        for lost in found["by_hand"]:
+            assert lost["mismatch"] == "lost", lost
+            self._customers.repeat(orders[lost["payments"][0]["reference"][:32]])
+        return not found["by_hand"] and self._reconcile("--caught-up", "--close")["closed"]
 
-    def _advice(self, work, captured):
-        is_served = work["key"] in captured
-        kind = "repeat" if work["key"] in self._customers.lost else "other order"
-        if work["saga"] == "by_transfer":
-            kind = "order with a lost event"
-        if work["transaction"] not in self._counted:
-            self._counted.add(work["transaction"])
-            self.parked[f"{'served' if is_served else 'unserved'} {kind}"] += 1
-        if not is_served:
-            return work["otherwise"]["command"]
-        return (work["if_steps_known"] or work["if_served"])["command"].replace("STEP", "charge")
-
-    def _enter_by_hand(self, captured):
-        for order in captured.keys() - self._site.statuses().keys():
-            self._site.primary.sql(f"INSERT INTO orders VALUES ('{order}', 'ACCEPTED')")
-            self.parked["entered by hand"] += 1
-            # The cancel has no outcome yet if a repeat has just been parked.
-            with suppress(RaytxError):
-                self._site.client.cancel(key=order).outcome(1)
+    def _reconcile(self, *more):
+        export = self._site.folder / "payments.csv"
+        rows = [
+            f"{key},{status}\n"
+            for status in ("captured", "voided")
+            for keys in calls(status).values()
+            for key in keys
+        ]
+        export.write_text("".join(("Reference,Status\n", *rows)))
+        words = ("--payments", str(export), "--complete", "cards", "--since", "1d", *more)
+        done = run_command("reconcile", *words, "--yes", "--json")
+        assert done.stdout, done.stderr
+        found = json.loads(done.stdout)
+        self.answers.update(found["answered"])
+        return found
 
 
 def await_service(site):
     def has_new_order():
         site.keep_running()
         order = f"probe-{next(site.numbers)}"
-        with suppress(RaytxError):
+        try:
             return site.client.submit("by_card", {"id": order}, key=order).outcome(1).committed
+        except RaytxError as error:
+            # An instance that has had to restart does not know the lost orders.
+            return not site.is_lossless and error.code == "E_SALES_HELD"
 
     until(has_new_order)
 
@@ -254,10 +245,10 @@ def test_lossy_failovers_charge_no_card_twice_and_cancel_no_paid_order(start_sit
             customers.await_orders(CUSTOMERS)
             lose_seconds(site, customers)
             operator.recover()
-            say(f"{len(customers.ended)} orders; {dict(operator.parked)}")
+            say(f"{len(customers.ended)} orders; {dict(operator.answers)}")
     say(f"{check_books(site, customers)} paid orders")
-    assert operator.parked["served repeat"] >= FAILOVERS
-    assert operator.parked["unserved order with a lost event"] >= FAILOVERS
+    assert operator.answers["served"] >= FAILOVERS
+    assert operator.answers["not_served"] >= FAILOVERS
 
 
 def test_lossless_failovers_park_nothing(start_site):

@@ -144,7 +144,7 @@ def test_a_delayed_start_is_parked_unless_an_operator_has_checked_it(billing: Bi
         assert [one["key"] for one in found["sleeping"]] == ["fee/4"]
         billing.days_ahead = 6
         until(lambda: (charges(), parked(client)), (["5/5"], ["fee/1", "fee/4"]))
-        billing.ask("retry", "fee/1")
+        billing.ask("retry", "fee/1", "--not-served")
         until(charges, ["1/1", "5/5"])
     assert any(key.startswith(found["parked"][0]["provider_key"]) for key in billing_app.charged)
 
@@ -240,7 +240,7 @@ def test_steps_after_an_earlier_commit_wait_for_an_operator(billing: Billing) ->
     with billing.start() as client:
         step = billing.ask("reconcile")["parked"][0]["step"]
         billing.ask("resolve", "sent", step, "--reason", "the mail server has it")
-        billing.ask("retry", "unsent")
+        billing.ask("retry", "unsent", "--not-served")
         until(lambda: keys(client, state="committed"), ["sent", "unsent"])
     assert billing_app.mailed == ["unsent"]
 
