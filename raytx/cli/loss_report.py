@@ -40,7 +40,7 @@ _ANSWERS: Final[Mapping[LossAnswer, str]] = {
     LossAnswer.RUN_LAST: "a scheduled run that was not served: continue, after all other work",
 }
 _MISMATCHES: Final[Mapping[Mismatch, str]] = {
-    Mismatch.LOST: "with a payment, but unknown to raytx: submit each again, or enter it by hand",
+    Mismatch.LOST: "with a payment: submit each again, or enter its missing steps by hand",
     Mismatch.RESOLVED: "resolved with a payment that stands: enter each by hand, or refund it",
     Mismatch.UNFINISHED: "resolved, and booked in your database: check their other steps by hand",
     Mismatch.SURPLUS: "ended without this payment: refund it, unless the provider has since",
@@ -107,7 +107,7 @@ def plan_text(export: PaymentExport, said: Statements, review: Review) -> Iterat
     if same:
         yield Text("\nyou state that the provider got these requests:")
         yield from map(_request_line, same)
-    yield Text("\nplan:" if plan.answers else "\nplan: no answer can be given yet")
+    yield Text("\nplan:" if plan.answers else "\nplan: there is nothing to answer now")
     counts = Counter((item.answer, item.reason) for item in plan.answers)
     for (answer, reason), count in counts.items():
         yield Text(f"{count:>8,}  {_ANSWERS[answer]}{f' ({reason})' if reason else ''}")

@@ -82,7 +82,7 @@ class Drill(NamedTuple):
         while words:
             assert len(typed) < COMMANDS_MAX, typed
             typed.append(words)
-            confirmed = ["--yes"] if "--payments" in words else []
+            confirmed = ["--yes", "--timeout", str(WAIT_S)] if "--payments" in words else []
             found = json.loads(raytx(*words, *confirmed, "--json"))
             listed = found.get("by_hand", listed)
             words = self._next_command(found["next"])

@@ -98,6 +98,7 @@ class LossRecovery:
         """
         counts = Counter[LossAnswer]()
         given: set[tuple[str, str, LossAnswer]] = set()
+        awaited: set[str] = set()
         for _ in range(ROUNDS_MAX):
             review = self.review(said)
             items = next_answers([one for one in review.plan.answers if _name_of(one) not in given])
@@ -108,6 +109,10 @@ class LossRecovery:
                 # Later answers may rely on those that have failed.
                 if failures:
                     return Answered(counts, failures)
+            elif not awaited.issuperset(review.found.retried):
+                # A sleeper may have woken, and started more work, since the last wait.
+                awaited.update(review.found.retried)
+                self.await_rest()
             elif not (closes and review.is_finished) or self._lacks_exports():
                 break
             elif _closes(operator, who, reason):
