@@ -52,12 +52,13 @@ USUAL_NAMES: Final[Mapping[Column, Sequence[str]]] = {
     Column.AMOUNT: ("Amount", "Gross", "Main Amount"),
     Column.REFUNDED: ("Amount Refunded",),
 }
+_VOIDS: Final = ("canceled", "cancelled", "voided")
 USUAL_STATUSES: Final[Mapping[PaymentState, Sequence[str]]] = {
     PaymentState.PAID: (
         *("paid", "succeeded", "captured", "completed", "settled", "sent for settle"),
         *("sent", "delivered"),
     ),
-    PaymentState.REFUNDED: ("refunded", "sent for refund", "canceled", "cancelled", "voided"),
+    PaymentState.REFUNDED: ("refunded", "sent for refund", *_VOIDS),
     PaymentState.UNPAID: (
         *("received", "authorized", "authorised", "uncaptured", "requires capture"),
         *("failed", "declined", "refused", "denied", "requires payment method"),
@@ -289,7 +290,9 @@ def _combined(by_file: Sequence[Sequence[_Entry]]) -> Payment:
     entries = [entry for rows in by_file for entry in rows]
     states = {entry.payment.state for entry in entries}
     first = next((one for one in entries if one.paid is not None), entries[0]).payment
-    if PaymentState.UNCLEAR in states or any(map(_is_paid_twice, by_file)):
+    # A captured payment cannot be voided, so that row may be a refund that was called off.
+    is_contradictory = PaymentState.PAID in states and any(one.status in _VOIDS for one in entries)
+    if PaymentState.UNCLEAR in states or is_contradictory or any(map(_is_paid_twice, by_file)):
         return first._replace(state=PaymentState.UNCLEAR)
     if PaymentState.REFUNDED in states:
         # Some providers list each stage of one refund, so the amounts cannot be added up.

@@ -23,7 +23,7 @@ def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handle
     ops.lose_decision("west")
     assert ops.await_parking().code == "E_FAILOVER"
     assert ops.violations() == ["durability"]
-    (work,) = ops.command("reconcile")["parked"]
+    (work,) = ops.command("reconcile", "--dry-run")["parked"]
     assert work["committed_in"] == ["east"]
     assert work["if_cancelled"] is None
     assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
@@ -33,6 +33,18 @@ def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handle
     assert rig.east.calls == 1
     assert rig.west.calls == 1
     assert ops.violations() == []
+
+
+@pytest.mark.slow
+def test_reconcile_settles_audits_and_finishes_a_half_committed_order(rig, ops):
+    ops.lose_decision("west")
+    ops.await_parking()
+    found = ops.command("reconcile")
+    assert [vote["is_finished"] for vote in found["settle"]["votes"]] == [True]
+    assert (rig.balances(), found["audit"]["ok"]) == ([90, 110], False)
+    found = ops.command("reconcile", "--caught-up", "--may-repeat", "cards", "--close", "--yes")
+    assert (found["closed"], found["audit"]["ok"]) == (True, True)
+    assert outcome(rig).value == [110, 90]
 
 
 def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said_so(rig, ops):

@@ -53,6 +53,7 @@ def test_a_refund_may_be_an_amount_in_the_row_of_its_payment(read, refunded, sta
         ([("Settled", 30), ("SentForRefund", 30), ("Refunded", 30)], "refunded"),
         ([("Settled", 30), ("SentForRefund", 15), ("Refunded", 15)], "unclear"),
         ([("Cancelled", 30), ("Authorised", 30)], "refunded"),
+        ([("Settled", 30), ("Cancelled", -30)], "unclear"),
     ],
 )
 def test_a_payment_may_have_a_row_for_each_stage(read, rows, state):
