@@ -6,7 +6,7 @@ and otherwise from an operator who has the providers' records. A surviving order
 because the log looks for a key's transaction first. `lost_requests` says what the list permits.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import NamedTuple
 
@@ -20,20 +20,20 @@ from raytx.orchestrator.wire.records import Begun
 
 
 class LostOrders(NamedTuple):
-    """The listed marks. For `marks_since_ms`, see `MARKS_SINCE_MS`."""
+    """`read_marks` returns the listed marks. For `marks_since_ms`, see `MARKS_SINCE_MS`."""
 
-    marks: set[str]
+    read_marks: Callable[[], set[str]]
     deployment: str
     marks_since_ms: int
 
     def identity_of_lost_run(self, submitted: Begun) -> str:
         """Return the identity with which a listed order repeats its calls; "" if it is unlisted."""
-        if not self.marks:
+        if not (marks := self.read_marks()):
             return ""
-        if order_mark(submitted.identity) in self.marks:
+        if order_mark(submitted.identity) in marks:
             return submitted.identity
         former = former_identity(self.deployment, submitted.key, submitted.fingerprint)
-        return former if self.marks_since_ms and order_mark(former) in self.marks else ""
+        return former if self.marks_since_ms and order_mark(former) in marks else ""
 
     def in_doubt(self, submitted: Begun, due_ms: int) -> Begun:
         """Return the record of a submit whose lost run may have begun at `due_ms`."""

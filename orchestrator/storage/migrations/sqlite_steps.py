@@ -2,7 +2,12 @@
 
 from typing import Final
 
-from raytx.orchestrator.storage.sqlite.migrations import Migration, no_table_changes, statements
+from raytx.orchestrator.storage.sqlite.migrations import (
+    Deferrable,
+    Migration,
+    no_table_changes,
+    statements,
+)
 
 # Records of the types Resolved and Act are listed in `parkings` too.
 _OPERATOR_TABLES = statements(
@@ -112,12 +117,34 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     no_table_changes,
     no_table_changes,
     no_table_changes,
-    _SPENT_KEYS,
-    _LOST_ORDERS,
+    Deferrable(_SPENT_KEYS),
+    Deferrable(_LOST_ORDERS),
 )
 # The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3
 
+_CALLS = statements(
+    """CREATE TABLE calls (  -- when a provider may first have seen an unfinished step's key
+    txn TEXT NOT NULL,
+    step TEXT NOT NULL,
+    kind INTEGER NOT NULL,
+    called_ms INTEGER NOT NULL,  -- 0: no call has left
+    noted_ms INTEGER NOT NULL,
+    PRIMARY KEY (txn, step)
+) WITHOUT ROWID""",
+    """CREATE TABLE long_requests (  -- of ledger rows whose own `request` is empty
+    txn TEXT NOT NULL,
+    step TEXT NOT NULL,
+    request BLOB NOT NULL,
+    PRIMARY KEY (txn, step)
+)""",
+    """CREATE TRIGGER request_purged AFTER DELETE ON ledger BEGIN
+    DELETE FROM long_requests WHERE txn = old.txn AND step = old.step;
+END""",
+    """CREATE TRIGGER request_erased AFTER UPDATE OF request ON ledger BEGIN
+    DELETE FROM long_requests WHERE txn = old.txn AND step = old.step;
+END""",
+)
 STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     # This index covers rows in the ASKED state, which the first release does not know.
     statements("CREATE INDEX ledger_asked ON ledger (txn) WHERE state = 5"),
@@ -141,26 +168,5 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     no_table_changes,
     no_table_changes,
     no_table_changes,
-    statements(
-        """CREATE TABLE calls (  -- when a provider may first have seen an unfinished step's key
-    txn TEXT NOT NULL,
-    step TEXT NOT NULL,
-    kind INTEGER NOT NULL,
-    called_ms INTEGER NOT NULL,  -- 0: no call has left
-    noted_ms INTEGER NOT NULL,
-    PRIMARY KEY (txn, step)
-) WITHOUT ROWID""",
-        """CREATE TABLE long_requests (  -- of ledger rows whose own `request` is empty
-    txn TEXT NOT NULL,
-    step TEXT NOT NULL,
-    request BLOB NOT NULL,
-    PRIMARY KEY (txn, step)
-)""",
-        """CREATE TRIGGER request_purged AFTER DELETE ON ledger BEGIN
-    DELETE FROM long_requests WHERE txn = old.txn AND step = old.step;
-END""",
-        """CREATE TRIGGER request_erased AFTER UPDATE OF request ON ledger BEGIN
-    DELETE FROM long_requests WHERE txn = old.txn AND step = old.step;
-END""",
-    ),
+    Deferrable(_CALLS),
 )

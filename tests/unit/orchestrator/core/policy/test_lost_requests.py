@@ -201,7 +201,7 @@ def test_nobody_knows_the_references_of_an_unlisted_order_from_before_the_upgrad
     bench = bench_of(pay, external=PROVIDER)
     repeat(bench)
     begun = bench.stored().begun
-    lost_orders = LostOrders(marks=set(), deployment="", marks_since_ms=10)
+    lost_orders = LostOrders(read_marks=set, deployment="", marks_since_ms=10)
     doubted = [lost_orders.in_doubt(begun, due_ms) for due_ms in (9, 10)]
     assert [has_other_keys(replace(bench.stored(), begun=one)) for one in doubted] == [True, False]
 
