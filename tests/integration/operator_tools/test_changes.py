@@ -51,6 +51,8 @@ SECRET = "s" * 32
 
 
 def commit(client: Client, *names: str, saga: str = "fee") -> None:
+    """Resume sales first, because several tests commit after a restore."""
+    Operator(client).resume_sales(who="ann")
     for name in names:
         assert client.submit(saga, Bill(what=name), key=name).outcome(WAIT_S).committed
 
