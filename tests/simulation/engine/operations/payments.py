@@ -108,11 +108,12 @@ class Payments:
         work = request.work
         is_repeat = call.idempotency_key in self._keys or self.recognizes(request)
         self._keys.add(call.idempotency_key)
+        # A late copy of a request that has changed before the capture is no further change.
+        is_same = request.body == self._bodies.get(call.idempotency_key)
+        self._bodies[call.idempotency_key] = request.body
         if is_repeat:
-            is_same = request.body == self._bodies[call.idempotency_key]
             is_paid = self._is_captured.get(call.reference)
             return "" if is_same or not is_paid else f"{work} is booked with another request"
-        self._bodies[call.idempotency_key] = request.body
         if kind is Kind.ROLLBACK:
             self._voided.update({call.reference} & self._is_captured.keys())
             is_captured = self._is_captured.pop(call.reference, False)
