@@ -17,16 +17,18 @@ def begun_of(cluster: SimulatedCluster, transaction: str) -> Begun:
 
 
 def key_of(cluster: SimulatedCluster, transaction: str) -> str:
-    """Return a transaction's key, in a form that stays the same if its parent begins again."""
+    """Return a transaction's key, in a form that stays the same if an ancestor begins again."""
     begun = begun_of(cluster, transaction)
     if begun.redrive_of:
         return key_of(cluster, begun.redrive_of)
     if call := begun.called_by:
         return f"{key_of(cluster, call.transaction)}{_place_of(cluster, call)}"
-    parent = begun.origin
-    if isinstance(parent, Parent) and parent.transaction in begun.key:
-        return begun.key.replace(parent.transaction, lineage_of(cluster, parent.transaction))
-    return begun.key
+    key = begun.key
+    # The key of a batch's child may contain the id of the batch's parent.
+    while isinstance(parent := begun.origin, Parent):
+        key = key.replace(parent.transaction, key_of(cluster, parent.transaction))
+        begun = begun_of(cluster, parent.transaction)
+    return key
 
 
 def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
