@@ -25,5 +25,5 @@ docs:
 
 # The versions that CI installs; needs uv
 pins:
-	uv pip compile --quiet --upgrade --no-header --no-annotate --python-version 3.11 \
+	uv pip compile --quiet --upgrade --no-header --no-annotate --python-version $$(cat .python-version) \
 		--extra test --extra lint pyproject.toml --output-file .ci/constraints.txt

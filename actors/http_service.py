@@ -325,7 +325,7 @@ def _models(service: str, declared: Iterable[str] | Mapping[str, _Models]) -> di
         models = declared[name] if isinstance(declared, Mapping) else (JsonObject, JsonObject)
         try:
             request, result = map(model_for, models)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             problem = f"must have two types that pydantic validates for {name!r}: (request, result)"
             raise _argument_error(service, "operations", problem) from None
         found[name] = request, result

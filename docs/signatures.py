@@ -75,6 +75,5 @@ def _value_of(name: str, function: griffe.Function) -> str:
     for scope in (function, *bases):
         found = scope.module.members.get(name)
         if found is not None and found.kind is griffe.Kind.ATTRIBUTE:
-            value = str(found.value)
-            return name if value.startswith("TypeVar(") else value
+            return str(found.value)
     return name

@@ -108,7 +108,7 @@ def is_open_ended(model: type[BaseModel]) -> bool:
     """
     try:
         schema = model.model_json_schema()
-    except (PydanticUserError, RecursionError):
+    except PydanticUserError, RecursionError:
         # The model has a type without a JSON schema, so assume that it is unbounded.
         return True
     return not _is_bounded(schema, schema.get("$defs", {}), {})

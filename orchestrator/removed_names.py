@@ -5,16 +5,14 @@ Type checkers and signatures know only the present names.
 
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any, NoReturn, TypeVar, cast
-
-T = TypeVar("T", bound=Callable[..., Any])
+from typing import Any, NoReturn, cast
 
 
 def removal(old: str, new: str) -> str:
     return f"raytx no longer has `{old}`: write `{new}`"
 
 
-def removed(**replacements: str) -> Callable[[T], T]:
+def removed[T: Callable[..., Any]](**replacements: str) -> Callable[[T], T]:
     """Refuse former keywords of a function, or former keywords and attributes of a class."""
 
     def decorate(target: Any) -> Any:

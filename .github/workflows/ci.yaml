@@ -22,15 +22,13 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/cache@v4
         with:
           path: ~/.cache/uv
           key: uv-${{ hashFiles('.ci/constraints.txt') }}
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run ${{ matrix.subject }}
-        env:
-          PYTHON: python
       - uses: actions/upload-artifact@v4
         if: always()
         with:
@@ -45,15 +43,13 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/download-artifact@v4
         with:
           pattern: test-reports-*
           merge-multiple: true
           path: build/reports
       - run: .ci/run catalogue
-        env:
-          PYTHON: python
 
   macos:
     runs-on: macos-15
@@ -62,7 +58,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: pip install -e '.[test]' --constraint .ci/constraints.txt
       - run: raytx demo --in-process
       - run: >-

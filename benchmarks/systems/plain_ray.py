@@ -64,8 +64,8 @@ def _measure(plan: Plan) -> Measured:
     def adds_up(orders: int) -> bool:
         return all(ray.get([actor.adds_up.remote(orders) for actor in actors.values()]))
 
-    flows = {OPEN_BOOKS: open_books, PLACE_ORDER: partial(place_order, start)}
-    with closing(AsyncPort(flows)) as port:
+    port = AsyncPort({OPEN_BOOKS: open_books, PLACE_ORDER: partial(place_order, start)})
+    with closing(port):
         measured = rivals.measure(port, plan, adds_up, start_meter)
     measured.figures["ray_cpu_us_per_order"] = measured.cpu_us_per_order.pop(RAY)
     return measured

@@ -1,4 +1,4 @@
-// A participant in raytx's transactions: customers pay with loyalty points. Node 18 or newer, nothing else.
+// A participant in raytx's transactions: customers pay with loyalty points. Node 26 or newer, nothing else.
 // Usage: LOYALTY_SECRETS="whsec_..." node loyalty.mjs PORT LEDGER_FILE
 import { createHmac, timingSafeEqual } from 'node:crypto'
 import fs from 'node:fs'

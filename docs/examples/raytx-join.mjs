@@ -1,4 +1,4 @@
-// Lets a Node app that uses node-postgres take part in raytx's flows. Node 20.17 or newer.
+// Lets a Node app that uses node-postgres take part in raytx's flows. Node 26 or newer.
 // Usage: http.createServer(join(app, pool, process.env.RAYTX_SECRET)).listen(8000)
 // `app` is any request handler, such as an Express app, and `pool` is the app's pg.Pool.
 import { AsyncLocalStorage } from 'node:async_hooks'

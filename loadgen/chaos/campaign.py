@@ -124,10 +124,10 @@ class Fault(ABC):
     def is_over(self) -> bool:
         return False
 
-    def heal(self) -> None:  # noqa: B027 - optional
+    def heal(self) -> None:
         """End any fault that is still active. This is also called if a round raised an error."""
 
-    def amend(self, history: History) -> None:  # noqa: B027 - optional
+    def amend(self, history: History) -> None:
         """Mark the outcomes in `history` that this fault may have lost, before the check."""
 
     @abstractmethod

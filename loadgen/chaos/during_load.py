@@ -58,7 +58,7 @@ class PlanText:
             name, _, value = part.strip().partition("=")
             try:
                 values[name] = kinds[name](value)
-            except (KeyError, ValueError):
+            except KeyError, ValueError:
                 raise invalid_input(
                     f"--chaos: {part!r} is not of the form seed=7, seconds=30 or faults=kill+stop"
                 ) from None

@@ -86,7 +86,7 @@ class Load(ABC):
         """Kill the driver if it is a separate process, and return whether it was running."""
         return False
 
-    def start(self) -> None:  # noqa: B027 - optional
+    def start(self) -> None:
         """Start the driver again after a kill."""
 
     @abstractmethod

@@ -74,7 +74,7 @@ class _Watched:
         if self.is_counted:
             try:
                 times = self.process.cpu_times()
-            except (psutil.NoSuchProcess, psutil.AccessDenied):
+            except psutil.NoSuchProcess, psutil.AccessDenied:
                 self.is_counted = False
                 return False
             self.last_s = times.user + times.system

@@ -14,7 +14,7 @@ from functools import partial
 from html import escape
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from hdrh.histogram import HdrHistogram
 
@@ -79,7 +79,6 @@ svg{{width:100%;height:auto}}
 </html>
 """
 
-Data = TypeVar("Data")
 Plot = Callable[["Axes", LoadResult], None]
 
 
@@ -218,7 +217,7 @@ def _plots(result: LoadResult) -> list[tuple[str, Plot]]:
     return [(title, plot) for title, plot, has_data in plots if has_data]
 
 
-def _svg(plot: Callable[[Axes, Data], None], result: Data) -> str:
+def _svg[Data](plot: Callable[[Axes, Data], None], result: Data) -> str:
     from matplotlib import style  # noqa: PLC0415 - see check_library
     from matplotlib.figure import Figure  # noqa: PLC0415
 

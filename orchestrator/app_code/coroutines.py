@@ -6,14 +6,12 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
 from inspect import CO_ASYNC_GENERATOR
 from types import CodeType, FrameType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 
 from raytx.orchestrator.app_code.import_path import source_file_of
 from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TimeLimit, TookTooLongError
-
-T = TypeVar("T")
 
 ASYNCIO_IN_A_FLOW = (
     "a flow cannot use asyncio: write tx.gather instead of asyncio.gather, tx.sleep instead "
@@ -91,7 +89,7 @@ class NoEventLoop:
         self._limit = limit
         self.seconds = seconds
 
-    def run(self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
+    def run[T](self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in a context; raises `TookTooLongError` if it does not return in time."""
         running = asyncio._get_running_loop()  # noqa: SLF001 - asyncio exports both for loops
         hooks = sys.get_asyncgen_hooks()

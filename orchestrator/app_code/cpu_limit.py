@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from types import CodeType, FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from raytx.lending.concurrency.forks import after_fork
@@ -24,8 +24,6 @@ from raytx.lending.concurrency.thread_stacks import stack_of
 from raytx.orchestrator.app_code.interruption import Force, Interruption, Stack, trace_empty_loop
 from raytx.orchestrator.app_code.threads import DEBUGGERS, caller_in_this_thread, module_of
 from raytx.orchestrator.app_code.time_limit import TimeLimit, TookTooLongError
-
-T = TypeVar("T")
 
 CHECK_S: Final = 0.1
 # An interruption may leave a cache half filled. A function that has never been interrupted
@@ -69,7 +67,7 @@ class CpuLimit(TimeLimit):
         # The functions that have been interrupted.
         self._runaways: WeakSet[CodeType] = WeakSet()
 
-    def call(self, seconds: float, work: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, seconds: float, work: Callable[..., T], *arguments: Any) -> T:
         self._tracer = sys.gettrace()
         self.seconds = seconds
         self._is_running = True
@@ -80,7 +78,7 @@ class CpuLimit(TimeLimit):
             if self._is_checking or self._usage or self._interruption:
                 self._end_observed_call()
 
-    def run(self, seconds: float, work: Callable[[], T]) -> T | None:
+    def run[T](self, seconds: float, work: Callable[[], T]) -> T | None:
         """Call a function that only reads; return its result, or None if it was interrupted.
 
         Nothing depends on such a call, so even its waits in raytx count towards `WAIT_S_MAX`.

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from loguru import logger
 
 if TYPE_CHECKING:
     from loguru import Logger, Record
 
-FlowLogger: TypeAlias = "Logger"
+type FlowLogger = Logger
 # In a program's own process, this function sees each line first, and may change it.
 FLOW_LINES: ContextVar[Callable[[Record], None] | None] = ContextVar("flow_lines", default=None)
 

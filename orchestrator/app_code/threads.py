@@ -38,52 +38,27 @@ def interrupt_thread(thread: int, error: type[BaseException]) -> None:
     ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), ctypes.py_object(error))
 
 
-if sys.version_info >= (3, 12):
+def caller_in_this_thread() -> Callable[[Function], None]:
+    """Return a function with which other threads can make this one call a function soon."""
+    return partial(_call_when_monitored, threading.get_ident())
 
-    def caller_in_this_thread() -> Callable[[Function], None]:
-        """Return a function with which other threads can make this one call a function soon."""
-        return partial(_call_when_monitored, threading.get_ident())
 
-    def _call_when_monitored(thread: int, function: Function) -> None:
-        monitoring = sys.monitoring
-        events = sys.monitoring.events
-        wanted = events.LINE, events.JUMP, events.PY_START
+def _call_when_monitored(thread: int, function: Function) -> None:
+    monitoring = sys.monitoring
+    events = sys.monitoring.events
+    wanted = events.LINE, events.JUMP, events.PY_START
 
-        def on_event(*_: Any) -> None:
-            if threading.get_ident() == thread:
-                monitoring.set_events(tool, 0)
-                monitoring.free_tool_id(tool)
-                function()
+    def on_event(*_: Any) -> None:
+        if threading.get_ident() == thread:
+            monitoring.set_events(tool, 0)
+            monitoring.free_tool_id(tool)
+            function()
 
-        # The other tool ids are reserved. If both are busy, the caller's next attempt gets one.
-        for tool in 3, 4:
-            if monitoring.get_tool(tool) is None:
-                monitoring.use_tool_id(tool, "raytx")
-                for event in wanted:
-                    monitoring.register_callback(tool, event, on_event)
-                monitoring.set_events(tool, sum(wanted))
-                return
-
-else:
-    _Tracer = ctypes.PYFUNCTYPE(
-        ctypes.c_int, ctypes.py_object, ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p
-    )
-    _thread_state = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyThreadState_Get", ctypes.pythonapi))
-    _set_trace = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p, _Tracer, ctypes.py_object)(
-        ("_PyEval_SetTrace", ctypes.pythonapi)
-    )
-
-    def caller_in_this_thread() -> Callable[[Function], None]:
-        """Return a function with which other threads can make this one call a function soon.
-
-        Python 3.11 has no `sys.monitoring`, so the call replaces the thread's trace function. The
-        thread must still exist at that time.
-        """
-        return partial(_set_trace, _thread_state(), _call_when_traced)
-
-    def _on_trace(function: Function, *_: Any) -> int:
-        sys.settrace(None)
-        function()
-        return 0
-
-    _call_when_traced = _Tracer(_on_trace)
+    # The other tool ids are reserved. If both are busy, the caller's next attempt gets one.
+    for tool in 3, 4:
+        if monitoring.get_tool(tool) is None:
+            monitoring.use_tool_id(tool, "raytx")
+            for event in wanted:
+                monitoring.register_callback(tool, event, on_event)
+            monitoring.set_events(tool, sum(wanted))
+            return

@@ -4,9 +4,7 @@
 """
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 # The CPU time for a request builder, or for a flow's function between two awaits.
 CALL_S_MAX: Final = 1.0
@@ -28,7 +26,7 @@ class TookTooLongError(BaseException):
 class TimeLimit:
     """Runs an app's code, one call at a time. This base class lets every call finish."""
 
-    def call(self, seconds: float, work: Callable[..., T], *arguments: Any) -> T:  # noqa: ARG002 - for subclasses
+    def call[T](self, seconds: float, work: Callable[..., T], *arguments: Any) -> T:  # noqa: ARG002 - for subclasses
         """Call a function; raise `TookTooLongError` after an interruption, even a caught one."""
         return work(*arguments)
 

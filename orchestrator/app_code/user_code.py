@@ -15,7 +15,7 @@ from dataclasses import fields, is_dataclass
 from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
@@ -56,7 +56,6 @@ _INSTALLED = ("/site-packages/", "/dist-packages/")
 # The installed packages that define an app. The empty name stands for code that is not installed.
 _APP_PACKAGES = {""}
 
-T = TypeVar("T")
 ContextMaker = Callable[[], Context]
 # Maps each distinct failure to the end of its traceback. A failure is identified by its exception
 # type and the lines that led to the exception.
@@ -93,7 +92,7 @@ def use_decimal_context_here(context: decimal.Context) -> None:
     _DECIMAL.set(context.copy())
 
 
-def with_decimal_context(context: decimal.Context, work: Callable[[Any], T], argument: Any) -> T:
+def with_decimal_context[T](context: decimal.Context, work: Callable[[Any], T], argument: Any) -> T:
     """Call a function that runs the code of the app with this decimal context."""
     if context is (_OWN_DECIMAL.get() or _app_decimal):
         return work(argument)

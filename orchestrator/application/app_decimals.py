@@ -69,7 +69,8 @@ def settings_of(context: decimal.Context) -> dict[str, Any]:
 
 def context_with(settings: dict[str, Any]) -> decimal.Context:
     traps = [getattr(decimal, name) for name in settings["traps"]]
-    return decimal.Context(**settings | {"traps": traps, "flags": []})
+    options: dict[str, Any] = settings | {"traps": traps, "flags": []}
+    return decimal.Context(**options)
 
 
 def _is_standard(context: decimal.Context) -> bool:

@@ -16,17 +16,14 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache, partial, wraps
-from typing import Any, TypeVar
+from functools import partial, wraps
+from typing import Any
 
-from raytx.lending import patches
 from raytx.lending.concurrency.forks import after_fork
 
-T = TypeVar("T")
 _lock = threading.RLock()
 # This list holds at most one loop.
 _loops: list[asyncio.AbstractEventLoop] = []
@@ -37,7 +34,7 @@ _lent: list[asyncio.AbstractEventLoop] = []
 _inherited: list[asyncio.AbstractEventLoop] = []
 
 
-def call_with_app_loop(work: Callable[[], T]) -> T:
+def call_with_app_loop[T](work: Callable[[], T]) -> T:
     """Call an app's setup code, hiding any event loop that is running in this thread."""
     with _as_current(), as_running(None):
         try:
@@ -60,7 +57,7 @@ def with_app_loop(constructor: Callable[..., None]) -> Callable[..., None]:
     return construct
 
 
-def run_on_app_loop(work: Coroutine[Any, Any, T]) -> T:
+def run_on_app_loop[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion. Like `asyncio.run`, this cannot be used in a running loop."""
     with _lock:
         if not _lent:
@@ -90,13 +87,6 @@ def return_app_loop() -> None:
         _lent.clear()
 
 
-def _unset_current_loop() -> None:
-    asyncio.set_event_loop(None)
-    if sys.version_info < (3, 14):
-        # Let `get_event_loop` create a loop on demand again.
-        asyncio.get_event_loop_policy()._local._set_called = False  # type: ignore[attr-defined]  # noqa: SLF001
-
-
 def _app_loop() -> asyncio.AbstractEventLoop:
     with _lock:
         if _lent:
@@ -109,24 +99,7 @@ def _app_loop() -> asyncio.AbstractEventLoop:
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     """Ray makes uvloop the default, but `sent_requests` sees only the writes of asyncio's loop."""
-    _keep_child_watcher()
     return asyncio.SelectorEventLoop()
-
-
-@cache
-def _keep_child_watcher() -> None:
-    """Up to Python 3.13, that loop needs a watcher for subprocesses, which uvloop lacks."""
-    if sys.version_info < (3, 14) and sys.platform != "win32":
-        of_policy = asyncio.events.get_child_watcher
-        of_asyncio = asyncio.DefaultEventLoopPolicy().get_child_watcher
-
-        def get_child_watcher() -> object:
-            try:
-                return of_policy()
-            except NotImplementedError:
-                return of_asyncio()
-
-        patches.install("asyncio.events:get_child_watcher", get_child_watcher)
 
 
 @contextmanager
@@ -138,18 +111,12 @@ def _as_current() -> Iterator[None]:
     try:
         yield
     finally:
-        if before is None:
-            _unset_current_loop()
-        else:
-            asyncio.set_event_loop(before)
+        asyncio.set_event_loop(before)
 
 
 def _current_loop() -> asyncio.AbstractEventLoop | None:
-    with suppress(RuntimeError, AttributeError):
-        if sys.version_info >= (3, 14):
-            return asyncio.get_event_loop()
-        # Up to Python 3.13, `get_event_loop` would create a loop that nobody closes.
-        return asyncio.get_event_loop_policy()._local._loop  # type: ignore[attr-defined, no-any-return]  # noqa: SLF001
+    with suppress(RuntimeError):
+        return asyncio.get_event_loop()
     return None
 
 
@@ -158,7 +125,7 @@ def as_running(loop: asyncio.AbstractEventLoop | None) -> Iterator[None]:
     """Mark a loop as this thread's running one, and hide the task that is running now."""
     # asyncio exports these functions for implementations of event loops.
     before = asyncio._get_running_loop()  # noqa: SLF001
-    # Since Python 3.14, a thread has one current task for all its loops.
+    # A thread has one current task for all its loops.
     task = asyncio.current_task(before) if before is not None else None
     if before is not None and task is not None:
         asyncio._leave_task(before, task)  # noqa: SLF001

@@ -131,7 +131,7 @@ class Cron(NamedTuple):
         cron = cls(" ".join(texts), zone)
         try:
             next(cron.ticks_after(0))
-        except (CronSimError, StopIteration):
+        except CronSimError, StopIteration:
             raise CronError("matches no date") from None
         return cron
 

@@ -123,7 +123,7 @@ class Schedule:
             raise self._error(f"`zone` is a ZoneInfo; pass its name instead: {zone.key!r}")
         try:
             ZoneInfo(self.zone)
-        except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+        except ZoneInfoNotFoundError, ValueError, TypeError, OSError:
             raise self._error(
                 f'`zone` must be an IANA time zone, such as "Europe/London"; got {self.zone!r}'
             ) from None

@@ -10,11 +10,10 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Generic
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 from pydantic import BaseModel, ValidationError
-from typing_extensions import TypeVar
 
 from raytx.orchestrator.app_code.user_code import (
     ContextMaker,
@@ -68,8 +67,6 @@ INPUT_BYTES_MAX = 4 * 1024 * 1024
 NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
 
 
-InputT = TypeVar("InputT", default=Any)
-
 if TYPE_CHECKING:
 
     class _Duration:
@@ -102,7 +99,7 @@ class AbortReason(msgspec.Struct, frozen=True):
     step: str = ""
 
 
-class Context(msgspec.Struct, Generic[InputT], frozen=True):
+class Context[InputT = Any](msgspec.Struct, frozen=True):
     """The argument of a `Step`'s `request` function, which must be a pure function of it.
 
     Write `Context[Order]` to give `input` its type.

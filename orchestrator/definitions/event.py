@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeForm
@@ -24,12 +24,9 @@ from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 
-BodyT = TypeVar("BodyT")
-BodyT_co = TypeVar("BodyT_co", covariant=True)
-
 
 @dataclass(frozen=True, slots=True)
-class Event(Generic[BodyT]):
+class Event[BodyT]:
     """A kind of message that a flow can wait for, such as an approval or a provider's webhook.
 
     Args:
@@ -97,7 +94,7 @@ class Event(Generic[BodyT]):
 
 
 @dataclass(frozen=True, slots=True)
-class ReceivedEvent(Generic[BodyT_co]):
+class ReceivedEvent[BodyT]:
     """An event that `Tx.receive` has taken.
 
     Attributes:
@@ -108,7 +105,7 @@ class ReceivedEvent(Generic[BodyT_co]):
 
     event: str
     item: str
-    body: BodyT_co
+    body: BodyT
 
 
 def encode_again(event: Event[Any], payload: bytes) -> bytes:

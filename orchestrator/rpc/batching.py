@@ -23,7 +23,6 @@ from collections.abc import Callable, Collection, Hashable, Iterable
 from dataclasses import dataclass
 from math import inf
 from operator import attrgetter
-from typing import Generic, TypeVar
 
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.transport import ActorPort
@@ -46,15 +45,10 @@ PROBE_S = 0.1
 RECONNECT_S_MIN = 0.02
 RECONNECT_S_MAX = 0.1
 
-Op = TypeVar("Op")
-Result = TypeVar("Result")
-Item = TypeVar("Item")
 _session_of = attrgetter("session_id")
 
-T = TypeVar("T")
 
-
-class Channel(ABC, Generic[Op, Result]):
+class Channel[Op, Result](ABC):
     """Defines the messages between a `BatchingClient` and its server, and receives the results."""
 
     # The longest time for which new operations are queued behind a call that is in flight.
@@ -115,7 +109,7 @@ class _Tally:
     received: int = 0
 
 
-class BatchingClient(Generic[Op, Result]):
+class BatchingClient[Op, Result]:
     """Sends operations to one server, on one event loop."""
 
     def __init__(self, port: ActorPort, channel: Channel[Op, Result]) -> None:
@@ -358,7 +352,7 @@ class BatchingClient(Generic[Op, Result]):
             await self._reconnect(again)
 
 
-class _Peer(Generic[Result]):
+class _Peer[Result]:
     __slots__ = ("fresh", "push", "ready", "seen_s", "sent", "session_id", "waiting")
 
     def __init__(self, session_id: str) -> None:
@@ -373,7 +367,7 @@ class _Peer(Generic[Result]):
         self.sent = 0
 
 
-class BatchingServer(Generic[Result]):
+class BatchingServer[Result]:
     """Holds each client's ready results and waiting calls, on one event loop.
 
     A session lasts from a client's first call until the server forgets the client. Every answer
@@ -497,12 +491,14 @@ class BatchingServer(Generic[Result]):
             del self._peers[name]
 
 
-def _release(waiter: asyncio.Future[list[Result]]) -> None:
+def _release[Result](waiter: asyncio.Future[list[Result]]) -> None:
     if not waiter.done():
         waiter.set_result([])
 
 
-def count_that_fits(items: Collection[Item], size: Callable[[Item], int], bytes_max: int) -> int:
+def count_that_fits[Item](
+    items: Collection[Item], size: Callable[[Item], int], bytes_max: int
+) -> int:
     """Return how many leading items fit into the byte limit, but at least one."""
     if sum(map(size, items)) <= bytes_max:
         return len(items)
@@ -510,7 +506,7 @@ def count_that_fits(items: Collection[Item], size: Callable[[Item], int], bytes_
     return max(sum(1 for _ in itertools.takewhile(lambda so_far: so_far <= bytes_max, sums)), 1)
 
 
-class Deadlines(Generic[T]):
+class Deadlines[T]:
     """Calls `expire` with each future that is still pending at its deadline; used on one loop.
 
     Nearly every call is answered in time, and a timer of its own would cost more than a short call.

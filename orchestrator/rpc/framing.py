@@ -141,7 +141,7 @@ def decode(decoder: msgspec.msgpack.Decoder[Any], body: bytes) -> Any:
     """Decode a frame's body, or raise `FrameError`."""
     try:
         return decoder.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         raise FrameError("malformed") from None
 
 

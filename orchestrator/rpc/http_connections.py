@@ -212,7 +212,7 @@ class Signer:
         texts = [part.removeprefix(SECRET_PREFIX) for part in secret.split()]
         try:
             self._keys = [base64.b64decode(text, validate=True) for text in texts]
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             self._keys = []
         if min(map(len, self._keys), default=0) < SECRET_BYTES_MIN:
             raise config_error(
@@ -334,14 +334,14 @@ def _decompressed(content: bytes) -> bytes:
     try:
         with gzip.GzipFile(fileobj=io.BytesIO(content)) as file:
             return file.read(RESULT_BYTES_MAX + 1)
-    except (OSError, EOFError, zlib.error):
+    except OSError, EOFError, zlib.error:
         return b""
 
 
 def _unix_s(http_date: str) -> float | None:
     try:
         found = parsedate_to_datetime(http_date)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     # The obsolete asctime format names no zone.
     return found.replace(tzinfo=found.tzinfo or UTC).timestamp()

@@ -139,7 +139,7 @@ class OpenPort:
         finally:
             visitor.dismiss()
 
-    async def _connect(self, sock: socket.socket, visitor: "_Visitor") -> None:
+    async def _connect(self, sock: socket.socket, visitor: _Visitor) -> None:
         with sock:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

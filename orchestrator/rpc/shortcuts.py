@@ -10,7 +10,7 @@ the server ends, and the client then sends them all again, as `batching` describ
 from collections.abc import Callable
 from typing import Protocol
 
-from raytx.orchestrator.rpc.batching import BatchingClient, Channel, Op, Result
+from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import ActorPort
 
 Receive = Callable[[bytes], None]
@@ -26,7 +26,7 @@ class Shortcut(Protocol):
         """Deliver a call's payload soon. From then on, `receive` gets all the session's answers."""
 
 
-class ShortcutClient(BatchingClient[Op, Result]):
+class ShortcutClient[Op, Result](BatchingClient[Op, Result]):
     """Uses the shortcut once an ordinary call has begun a session."""
 
     def __init__(self, port: ActorPort, channel: Channel[Op, Result], shortcut: Shortcut) -> None:

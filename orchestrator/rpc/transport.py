@@ -7,7 +7,7 @@ and the caller retries.
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -40,8 +40,6 @@ CALL_S_MAX = 30.0
 INQUIRE_S_MAX = 3.0
 RETRY_S = 0.05
 
-K = TypeVar("K")
-T = TypeVar("T")
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _LOADED = msgspec.msgpack.Decoder(list[StoredTransaction | SpentKey | str] | None)
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
@@ -85,7 +83,7 @@ class MakePort(Protocol):
         """Close all connections; the outcome of calls in flight stays unknown."""
 
 
-class SharedCall(Generic[T]):
+class SharedCall[T]:
     """Shares one call among all concurrent callers. No caller can cancel the shared call."""
 
     def __init__(self, call: Callable[[], Awaitable[T]]) -> None:
@@ -333,7 +331,7 @@ class RemoteOwners:
             raise unreachable_error(f"{shard_actor(shard)} did not answer in time") from None
 
 
-async def call_until_answered(call: Callable[[], Awaitable[T]], pause_s: float = RETRY_S) -> T:
+async def call_until_answered[T](call: Callable[[], Awaitable[T]], pause_s: float = RETRY_S) -> T:
     """Retry an idempotent call until it is answered."""
     while True:
         try:
@@ -342,7 +340,7 @@ async def call_until_answered(call: Callable[[], Awaitable[T]], pause_s: float =
             await asyncio.sleep(pause_s)
 
 
-async def _answered(
+async def _answered[K, T](
     calls: Mapping[K, Callable[[], Awaitable[T]]], silent: list[IndefiniteError]
 ) -> dict[K, T]:
     """Wait for all calls at once; return the answers by key, and add the errors to `silent`."""
@@ -352,7 +350,7 @@ async def _answered(
     return {key: answer for key, answer in pairs if not isinstance(answer, IndefiniteError)}
 
 
-async def _attempt(call: Callable[[], Awaitable[T]]) -> T | IndefiniteError:
+async def _attempt[T](call: Callable[[], Awaitable[T]]) -> T | IndefiniteError:
     # A task that is cancelled before it begins must not leave a coroutine unawaited.
     try:
         return await call()

@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
 from pathlib import Path
-from typing import Concatenate, ParamSpec
+from typing import Concatenate
 
 import msgspec
 from opentelemetry.trace import Span, SpanKind, StatusCode
@@ -64,7 +64,6 @@ EVENTS_MAX = 64
 UNANSWERED = "UNANSWERED"
 _FAILED = frozenset({Status.ERROR.name, Status.VIOLATION.name, Status.FENCED.name, UNANSWERED})
 _RETRIES = frozenset({"retry", "attempt_timeout", "restarted"})
-P = ParamSpec("P")
 
 
 class _Open:
@@ -164,7 +163,7 @@ class _Traced:
                 self.root.happened("woken", woken.at_ms * 1_000_000, by=by)
 
 
-def _stops_tracing_on_error(
+def _stops_tracing_on_error[**P](
     method: Callable[Concatenate[ShardSpans, P], None],
 ) -> Callable[Concatenate[ShardSpans, P], None]:
     """Stop tracing after any error of a span processor, so that no transaction is harmed."""

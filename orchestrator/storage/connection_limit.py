@@ -2,9 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import Final, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Final, NamedTuple
 
 # A closed session frees its connection only after a moment, and probes hold theirs only briefly.
 PAUSES_S: Final = (0.05, 0.15, 0.3, 0.5)
@@ -32,7 +30,7 @@ class ConnectionLimit(NamedTuple):
         return self.most - self.used
 
 
-def with_patience(log_in: Callable[[], T], lacks_room: Callable[[Exception], bool]) -> T:
+def with_patience[T](log_in: Callable[[], T], lacks_room: Callable[[Exception], bool]) -> T:
     """Repeat a login for up to a second while the server has no room for it."""
     for pause_s in PAUSES_S:
         try:

@@ -1,13 +1,11 @@
 """The starts from a backup that a log remembers, and the notes that backups and copies leave."""
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.errors import DefiniteError
-
-T = TypeVar("T")
 
 # This note marks a backup as complete, and records where and when the backup was taken.
 BACKUP_NOTE: Final = "backup.json"
@@ -73,7 +71,7 @@ def decode_closed_losses(stored: Any, damaged: Callable[[str], DefiniteError]) -
     return _decode_list(CLOSED_LOSSES, list[int], stored, damaged)
 
 
-def _decode_list(
+def _decode_list[T](
     name: str, kind: type[list[T]], stored: Any, damaged: Callable[[str], DefiniteError]
 ) -> list[T]:
     try:

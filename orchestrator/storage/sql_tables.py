@@ -210,7 +210,7 @@ class _Flow(NamedTuple):
     def memory(self) -> int:
         return self.size + self.length * _RECORD_BYTES
 
-    def extended(self, rows: Rows) -> "_Flow":
+    def extended(self, rows: Rows) -> _Flow:
         added: list[Any] = [decode_record(data).record for *_, data in rows]
         size = self.size + sum(len(data) for *_, data in rows)
         _, last_sequence, _ = rows[-1]

@@ -101,7 +101,7 @@ def state_and_start(pid: int) -> tuple[str, int]:
         return "R" if _exists(pid) else "", 0
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "", 0
     # The command's name, in parentheses, may contain anything.
     fields = text.rpartition(")")[2].split()
@@ -222,7 +222,7 @@ def _socket_directory() -> Path:
 def _exists(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         # The processes that raytx looks for all belong to this user.
         return False
     return True

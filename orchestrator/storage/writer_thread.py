@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter
 
@@ -26,8 +26,6 @@ QUICK_UNSYNCED_S = 0.01
 QUICK_JOBS = 8
 # A job is short when it writes at most this many records or messages.
 SHORT_MAX = 16
-
-T = TypeVar("T")
 
 
 class Job(NamedTuple):
@@ -66,7 +64,7 @@ class Writer:
         """The ident of the thread that is running the current job, or ran the last one."""
         return self._loop_thread if self._on_loop else self._thread.ident or 0
 
-    def run(
+    def run[T](
         self,
         work: Callable[[], T],
         done: Callable[[T], None],
@@ -84,7 +82,7 @@ class Writer:
         if not self._busy:
             self._start_next()
 
-    async def result(self, work: Callable[[], T]) -> T:
+    async def result[T](self, work: Callable[[], T]) -> T:
         """Run a job and return its result.
 
         If the job fails, this method never returns, and the process exits or stops serving.

@@ -234,7 +234,7 @@ def _same_process(then: MetricValues | None, now: MetricValues) -> MetricValues 
 
 
 def _split(metrics: MetricValues, label: str, values: Iterable[str]) -> dict[str, MetricValues]:
-    parts = {value: metrics | {"metrics": {}} for value in values}
+    parts: dict[str, MetricValues] = {value: metrics | {"metrics": {}} for value in values}
     for name, found in metrics["metrics"].items():
         for sample in found:
             if sample.get(label) in parts:

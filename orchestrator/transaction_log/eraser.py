@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import MakePort, service_actor
@@ -28,8 +28,6 @@ RETRY_S_MAX: Final = 10.0
 # Votes normally leave the log within a fraction of a second, which is no obstacle.
 VOTES_CHECKS: Final = 20
 _LOG: Final = "the transaction log"
-
-T = TypeVar("T")
 
 
 class Eraser:
@@ -133,7 +131,7 @@ class Eraser:
                 return tables.compact(request.compaction)
             return erase_ledger_rows(tables, request.transactions, can_finish=False)
 
-    async def _in_log(self, job: Callable[[LogStore], T]) -> T:
+    async def _in_log[T](self, job: Callable[[LogStore], T]) -> T:
         results: list[T] = []
 
         async def attempt() -> str:

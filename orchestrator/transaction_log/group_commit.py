@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.histogram import Histogram
@@ -19,8 +19,6 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
-
-T = TypeVar("T")
 
 
 class _Group:
@@ -83,7 +81,7 @@ class LogWriter:
         self._start_next()
         return future
 
-    def call(self, job: Callable[[LogStore], T]) -> asyncio.Future[T]:
+    def call[T](self, job: Callable[[LogStore], T]) -> asyncio.Future[T]:
         """Run a function of the store as part of the next group."""
         future: asyncio.Future[T] = self._loop.create_future()
         self._next.jobs.append((job, future))

@@ -109,6 +109,6 @@ def _stored_or(stored: bytes | None, count: Callable[[], Counts]) -> Counts:
     """Return the stored counts, or recount the sleepers if the value is missing or damaged."""
     try:
         rows = msgspec.msgpack.decode(stored or b"", type=list[tuple[str, int, int]])
-    except (msgspec.DecodeError, TypeError):
+    except msgspec.DecodeError, TypeError:
         return count()
     return {(flow, version): number for flow, version, number in rows}

@@ -1,33 +1,24 @@
-"""Reads the signatures and annotations of an app's functions on any supported Python version."""
+"""Reads the signatures and annotations of an app's functions."""
 
 import inspect
 import sys
 import types
 import typing
+from annotationlib import Format
 from collections.abc import Callable
 from typing import Any
 
 import typing_extensions
 
-# The classes of type aliases. There are one or two, depending on the installed versions of Python
-# and typing_extensions.
-_ALIASES = tuple(
-    module.TypeAliasType
-    for module in (typing, typing_extensions)
-    if hasattr(module, "TypeAliasType")
-)
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    _DEFERRED: dict[str, Any] = {"annotation_format": Format.FORWARDREF}
-else:
-    _DEFERRED: dict[str, Any] = {}
+# An app may have made its alias with either class.
+_ALIASES = typing.TypeAliasType, typing_extensions.TypeAliasType
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Like `inspect.signature`, but without Python 3.14's error for undefined annotation names."""
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **_DEFERRED)
+    """Like `inspect.signature`, but without its error for an undefined annotation."""
+    return inspect.signature(
+        function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+    )
 
 
 def resolved(annotation: Any, names: dict[str, Any], *, include_extras: bool = False) -> Any:
@@ -55,7 +46,7 @@ def without_aliases(annotation: Any, *, include_extras: bool = False) -> Any:
 
 
 def is_union(annotation: Any) -> bool:
-    return typing.get_origin(annotation) in (typing.Union, types.UnionType)
+    return isinstance(annotation, types.UnionType)
 
 
 def _substituted(value: Any, arguments: dict[Any, Any]) -> Any:

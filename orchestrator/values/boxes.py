@@ -7,14 +7,12 @@ other model. A root model's plain form is that of its content, and the app never
 import re
 from contextlib import suppress
 from functools import cache
-from typing import Annotated, Any, TypeVar, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 from pydantic import BaseModel, PydanticUserError, RootModel, ValidationError
 
-T = TypeVar("T")
 
-
-class Box(RootModel[T]):
+class Box[T](RootModel[T]):
     pass
 
 

@@ -213,7 +213,7 @@ class Codec:
             try:
                 if packb(data, None, NATIVE_ONLY) == (payload := encode_plain(value)):
                     return payload
-            except (TypeError, ValueError, OverflowError):
+            except TypeError, ValueError, OverflowError:
                 pass
         return self.encode(value)[0]
 
@@ -654,7 +654,7 @@ def _needs_name(part: Any) -> bool:
 def _has_codec(kind: type) -> bool:
     try:
         return codec_of(kind).model.__pydantic_complete__
-    except (PydanticUserError, TypeError, NameError):
+    except PydanticUserError, TypeError, NameError:
         return False
 
 

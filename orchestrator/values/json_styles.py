@@ -35,7 +35,7 @@ class JsonStyles(msgspec.Struct, frozen=True):
     current: dict[str, Style] = {}
     replaced: list[tuple[int, dict[str, Style]]] = []
 
-    def following(self, before: "JsonStyles", now_ms: int) -> "JsonStyles":
+    def following(self, before: JsonStyles, now_ms: int) -> JsonStyles:
         """Return these styles with the history of the release that they replace."""
         gone = {
             source: style

@@ -80,7 +80,7 @@ def _unset_in(encoded: bytes) -> frozenset[str] | None:
         removed, added = notes.fields_set[None]
         is_all = not added and notes == Notes({None: [removed, added]})
         return frozenset(removed) if is_all else None
-    except (ValueError, LookupError, TypeError, ArithmeticError, RecursionError):
+    except ValueError, LookupError, TypeError, ArithmeticError, RecursionError:
         # The codec reports damaged notes.
         return None
 
@@ -138,12 +138,12 @@ def patch_between(plain: Any, typed: Any) -> Any:
     if (packed := packed_natively(typed)) and packed == packed_natively(plain):
         return None
     if type(plain) is dict and _keys(key for key in plain if key in typed) == _keys(typed):
-        parts = {
+        parts: dict[Any, Any] = {
             key: patch_between(part, typed[key]) if key in typed else []
             for key, part in plain.items()
         }
     elif type(plain) is list and len(plain) == len(typed):
-        parts = dict(enumerate(map(patch_between, plain, typed)))
+        parts = dict(enumerate(map(patch_between, plain, typed, strict=True)))
     else:
         return [typed]
     return {key: patch for key, patch in parts.items() if patch is not None} or None
@@ -233,13 +233,15 @@ class TypedForm:
             return self._merged_record(value, dump)
         if isinstance(value, dict) and type(dump) is dict and len(value) == len(dump):
             parts = [value[key] for key in dump] if value.keys() == dump.keys() else value.values()
-            return dict(zip(dump, map(self._merged, parts, dump.values()), strict=True))
+            return dict(
+                zip(dump, map(self._merged, parts, dump.values(), strict=True), strict=True)
+            )
         if (
             isinstance(value, _SEQUENCES)
             and isinstance(dump, _SEQUENCES)
             and len(value) == len(dump)
         ):
-            items = map(self._merged, value, dump)
+            items = map(self._merged, value, dump, strict=True)
             return tuple(items) if isinstance(dump, tuple) else list(items)
         return dump
 

@@ -57,7 +57,7 @@ class Parameters(Codec):
                 errors.append(error)
         raise errors[0]
 
-    def for_call(self, count: int) -> "Parameters":
+    def for_call(self, count: int) -> Parameters:
         """Return the codec for a call with this many arguments.
 
         A request has the defaults too, but ends before one that does not fit its annotation. The

@@ -83,7 +83,7 @@ def encode_unchecked(value: Any) -> bytes:
     """Encode a request as earlier releases did, for replay; return b"" if that encoding fails."""
     try:
         return encode_plain(value)
-    except (TypeError, ValueError, OverflowError, RecursionError):
+    except TypeError, ValueError, OverflowError, RecursionError:
         return b""
 
 
@@ -122,7 +122,7 @@ def without_offsets(payload: bytes) -> bytes:
         return payload
     try:
         return _ENCODER.encode(_DECODER.decode(payload))
-    except (ArithmeticError, RecursionError, TypeError, ValueError, msgspec.MsgspecError):
+    except ArithmeticError, RecursionError, TypeError, ValueError, msgspec.MsgspecError:
         return payload
 
 

@@ -220,7 +220,7 @@ def _narrowed(error: ValidationError, items: Sequence[Any]) -> ValidationError:
                 for item in items
             ],
         )
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return error
 
 

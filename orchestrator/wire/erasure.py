@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -25,8 +25,6 @@ REPLACEMENTS: Final[dict[str, Any]] = {
     "business_key": "",
     "basis": b"",
 }
-
-T = TypeVar("T")
 
 
 class ForgetStatus(IntEnum):
@@ -82,7 +80,7 @@ class EraseRequest(Wire, frozen=True):
     deciders: tuple[str, ...] = ()
 
 
-def erased(value: T) -> T:
+def erased[T](value: T) -> T:
     """Return a record, or a part of one, without its users' data. Empty fields stay empty."""
     found: Any = value
     if isinstance(value, list | tuple):

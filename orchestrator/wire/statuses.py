@@ -7,14 +7,13 @@ needs a default, and no field may change its type.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, ParamSpec, cast
+from typing import Any, cast
 
 import msgspec
 
 from raytx.orchestrator.wire.log_messages import ScheduleState, Undone
 from raytx.orchestrator.wire.messages import Wire
 
-P = ParamSpec("P")
 SentStatus = dict[str, Any]
 
 
@@ -247,7 +246,7 @@ def read_statuses(sent: Iterable[SentStatus]) -> list[ActorStatus]:
     return [read_status(one) for one in sent]
 
 
-def _with_keywords_of(_kind: Callable[P, object]) -> Callable[P, SentStatus]:
+def _with_keywords_of[**P](_kind: Callable[P, object]) -> Callable[P, SentStatus]:
     return cast("Callable[P, SentStatus]", dict)
 
 

@@ -81,7 +81,7 @@ def zone_of(name: str) -> tzinfo:
     """Look up an IANA time zone such as Europe/London; unknown names mean UTC."""
     try:
         return ZoneInfo(name) if 0 < len(name) <= _ZONE_LENGTH_MAX else UTC
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return UTC
 
 

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, fields
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
@@ -22,8 +22,6 @@ from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.values.shell_words import shell_word
 from raytx.tables.cells import DecimalMark
 from raytx.tables.table import TableFormat
-
-_Word = TypeVar("_Word", bound=StrEnum)
 
 
 def _option(name: str, metavar: str | None, about: str) -> Any:
@@ -167,7 +165,7 @@ def _services_of(providers: Collection[str]) -> str:
     return f"the services with providers are: {', '.join(sorted(providers)) or 'none'}"
 
 
-def _one_of(kind: type[_Word], option: str, text: str) -> _Word:
+def _one_of[Word: StrEnum](kind: type[Word], option: str, text: str) -> Word:
     try:
         return kind(text.strip().lower())
     except ValueError:

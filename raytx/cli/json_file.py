@@ -82,7 +82,7 @@ class _Splitter:
         is_valid = True
         try:
             self._parser.send(data)
-        except (ijson.JSONError, UnicodeDecodeError):
+        except ijson.JSONError, UnicodeDecodeError:
             is_valid = False
         for event, _ in self._events:
             if self._ends_object(event):

@@ -12,7 +12,7 @@ from decimal import Decimal, InvalidOperation
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Console
@@ -48,7 +48,6 @@ _FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
 _THOUSANDS = re.compile(r"0[0-9]{2}")
 CONCURRENCY_MAX = 100_000
 SHARDS_MAX = 64
-Number = TypeVar("Number", int, float)
 TABLES = "Format of --trace and --arrivals"
 # These options are passed to `LoadPlan` unchanged.
 _UNPARSED = (
@@ -422,7 +421,7 @@ def show(content: Any, *, as_json: bool) -> None:
         Console(emoji=False, file=sys.stdout).print(content.render())
 
 
-def _or_none(values: list[Number]) -> list[Number | None]:
+def _or_none[Number: (int, float)](values: list[Number]) -> list[Number | None]:
     return list(values) if values else [None]
 
 
@@ -437,7 +436,7 @@ def parse_rates(text: str | None) -> list[float]:
     return _parse_list("--rate", text, float, "100,250.5")
 
 
-def _parse_list(
+def _parse_list[Number: (int, float)](
     option: str, text: str | None, read: Callable[[str], Number], example: str
 ) -> list[Number]:
     parts = [] if text is None else text.split(",")

@@ -361,7 +361,7 @@ def acts(
 def default_operator() -> str:
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         # The user of a container may have no name.
         user = f"uid{os.getuid()}"
     return f"{user}@{socket.gethostname()}"

@@ -259,7 +259,7 @@ def app_to_run(data: Path, chosen: str | None, folder: Path = Path()) -> str | N
     raise unnamed_app_error(record, "--app {}")
 
 
-def open_client(data: Path, app_path: str | None = None) -> "Client":
+def open_client(data: Path, app_path: str | None = None) -> Client:
     """Connect to the running deployment; unlike `connect`, this never starts one."""
     # Commands that only read the databases need neither of these.
     from raytx.client.client import Client  # noqa: PLC0415

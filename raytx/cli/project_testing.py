@@ -108,7 +108,7 @@ def _completed(target: str | None, setup: Setup, project: Project, stack: ExitSt
     return replace(setup, schema=schema, postgres=server.url)
 
 
-def _databases(project: Project, stack: ExitStack) -> "ProjectDatabases":
+def _databases(project: Project, stack: ExitStack) -> ProjectDatabases:
     with from_extra("postgres", "a test on PostgreSQL"):
         from raytx.testing.private_databases.for_tests import project_databases
     return stack.enter_context(project_databases(project))

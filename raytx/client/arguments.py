@@ -4,7 +4,7 @@ import operator
 import time
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, timedelta
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 from pydantic import BaseModel
@@ -37,7 +37,6 @@ from raytx.orchestrator.wire.ids import is_id
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
 QUERY_S_MAX = 24 * 60 * 60
 
-T = TypeVar("T")
 
 SNAPSHOT_QUERIES_MAX = 10_000
 QueryData = object
@@ -161,7 +160,7 @@ def checked_identity(key: str | None, transaction: str | None) -> tuple[str, str
     return "", plain(transaction)
 
 
-def plain(argument: T) -> T:
+def plain[T](argument: T) -> T:
     """Return text or a number as its built-in type, which is the only one that can be sent."""
     if isinstance(argument, str):
         # `str()` of a `(str, Enum)` member would give its name instead of its value.
@@ -198,7 +197,7 @@ def _converted_parts(value: Any, known: dict[int, Any]) -> Any:
     is_dict = isinstance(value, dict)
     old = [*value, *value.values()] if is_dict else value
     new = [_converted(item, known) for item in old]
-    if all(map(operator.is_, new, old)):
+    if all(map(operator.is_, new, old, strict=True)):
         return value
     return dict(zip(new[: len(value)], new[len(value) :], strict=True)) if is_dict else new
 

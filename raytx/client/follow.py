@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from raytx.client.handle import (
     AnswerHandle,
@@ -50,7 +50,6 @@ RETRY_S_MAX = 1.0
 QUESTIONS_MAX = 1_024
 HELD_S = 1.0
 
-T = TypeVar("T")
 Question = LookupRequest | SignalRequest
 Request = SubmitRequest | CancelRequest | ActRequest | Question
 # If an event was refused with one of these codes, a second copy of the event may still be accepted.
@@ -156,7 +155,7 @@ class Follower:
         self.questions: dict[int, asyncio.Future[Any]] = {}
         self.watchers: dict[int, list[asyncio.Future[Any]]] = {}
 
-    def start(
+    def start[T](
         self, work: Callable[[], Awaitable[T]], why_waiting: Callable[[], str] | None = None
     ) -> AnswerHandle[T]:
         """Run a coroutine on the event loop, and return a handle for its result or error.
@@ -168,7 +167,7 @@ class Follower:
         self.complete(answer, work)
         return answer
 
-    def complete(self, handle: Pending[T], work: Callable[[], Awaitable[T]]) -> None:
+    def complete[T](self, handle: Pending[T], work: Callable[[], Awaitable[T]]) -> None:
         """Like `start`, but settle the given handle."""
         self._register(handle, self._spawn, partial(self._settle, handle, work))
 
@@ -253,7 +252,7 @@ class Follower:
             # Raise any unexpected exception, so that it reaches the event loop's exception handler.
             task.result()
 
-    async def _settle(self, answer: Pending[T], work: Callable[[], Awaitable[T]]) -> None:
+    async def _settle[T](self, answer: Pending[T], work: Callable[[], Awaitable[T]]) -> None:
         try:
             answer.settle(await work(), None)
         except RaytxError as error:

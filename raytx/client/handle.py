@@ -13,10 +13,9 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from numbers import Real
-from typing import Any, Generic, Protocol, Self, cast
+from typing import Any, Protocol, Self, cast
 
 from pydantic import BaseModel, ValidationError
-from typing_extensions import TypeVar
 
 from raytx.lending.concurrency.forks import after_silent_fork
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
@@ -43,9 +42,6 @@ from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeSt
 from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import StoredTransaction
 
-T = TypeVar("T")
-ValueT = TypeVar("ValueT", default=Any)
-AnswerT = TypeVar("AnswerT", default=Any)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SHOWN = ("status", "key", "transaction", "results", "results_missing")
 _SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts", "redrive_of", "not_found")
@@ -63,7 +59,7 @@ class OutcomeKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome(Generic[ValueT]):
+class Outcome[ValueT = Any]:
     """How a transaction ended. An outcome is durable before it is returned.
 
     A result is missing if its step is parked, its service was removed, the retention period is
@@ -234,7 +230,7 @@ class Failures(Protocol):
     def forget(self, name: str) -> None: ...
 
 
-class Pending(Generic[T]):
+class Pending[T]:
     """A future value or error; thread-safe, and awaitable on any event loop."""
 
     __slots__ = (
@@ -310,7 +306,7 @@ class Pending(Generic[T]):
         for callback in callbacks or ():
             try:
                 callback(self)
-            except (Exception, SystemExit, asyncio.CancelledError):  # noqa: BLE001 - it is logged
+            except Exception, SystemExit, asyncio.CancelledError:  # noqa: BLE001 - it is logged
                 # An error in one callback must stop neither the others nor the client's thread.
                 tell_program(logging.ERROR, "a done-callback of %r raised", self, exc_info=True)
 
@@ -420,7 +416,7 @@ class Pending(Generic[T]):
         return self._value  # type: ignore[return-value]
 
 
-class AnswerHandle(Pending[T]):
+class AnswerHandle[T](Pending[T]):
     """An answer that arrives later; thread-safe, awaitable on any event loop.
 
     `await handle` and `answer()` return the answer, or raise the errors that are documented for the
@@ -459,7 +455,7 @@ class Progress(Protocol):
     def why_waiting(self, number: int = 0) -> str: ...
 
 
-class Handle(Pending[Outcome[ValueT]]):
+class Handle[ValueT = Any](Pending[Outcome[ValueT]]):
     """One transaction that was submitted or looked up; thread-safe, awaitable on any event loop.
 
     `await handle` and `outcome()` return the `Outcome`, or raise the errors that `submit`
@@ -592,7 +588,9 @@ class Handle(Pending[Outcome[ValueT]]):
     def _reason(self) -> str:
         return self._progress.why_waiting(self.number) if self._progress else ""
 
-    def _then(self, proceed: Callable[[AnswerHandle[T], Outcome[ValueT]], None]) -> AnswerHandle[T]:
+    def _then[T](
+        self, proceed: Callable[[AnswerHandle[T], Outcome[ValueT]], None]
+    ) -> AnswerHandle[T]:
         """Return a new handle that depends on this handle.
 
         If this handle fails, the new handle fails too. Otherwise `proceed` settles the new handle.
@@ -611,7 +609,7 @@ class Handle(Pending[Outcome[ValueT]]):
         return answer
 
 
-class QueryHandle(Pending[bytes], Generic[AnswerT]):
+class QueryHandle[AnswerT = Any](Pending[bytes]):
     """One query of a service; thread-safe, awaitable on any event loop.
 
     `await handle` and `answer()` return the answer, or raise the errors that `Client.query`

@@ -8,7 +8,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle, Pending
@@ -47,8 +47,6 @@ _PASSING: Final = (
 # A correct program can lose a race against a timeout or another event, so these are only warnings.
 _LOST_RACES: Final = (ErrorCode.TOO_LATE, ErrorCode.EVENT_CONFLICT)
 
-PendingT = TypeVar("PendingT", bound=Pending[Any])
-
 
 class Outbox:
     """Knows which requests of one client have failed without the program having asked."""
@@ -59,7 +57,7 @@ class Outbox:
         # The code and the message of each permanent refusal.
         self._refusals: dict[str, tuple[str, str]] = {}
 
-    def add(self, handle: PendingT, name: str) -> PendingT:
+    def add[PendingT: Pending[Any]](self, handle: PendingT, name: str) -> PendingT:
         """Follow a request. It takes the place of an earlier request with the same name."""
         if self._failures or self._refusals:
             self.forget(name)

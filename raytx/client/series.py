@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from raytx.client.handle import Handle, Outcome
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
@@ -19,7 +19,6 @@ POLL_S: Final = 0.05
 _MAY_CONTINUE: Final = "series may continue: name a more recent transaction of the series"
 
 
-T = TypeVar("T")
 SUCCESSOR_CANCELLED: Final = "the series ends with this transaction, whose successor is cancelled"
 
 
@@ -71,7 +70,7 @@ async def _cancel_member(
         raise
 
 
-async def _unless_too_late(request: Awaitable[T]) -> T | None:
+async def _unless_too_late[T](request: Awaitable[T]) -> T | None:
     try:
         return await request
     except DefiniteError as error:

@@ -101,7 +101,7 @@ def _at(value: Any, path: list[int | str]) -> Any:
     for part in path:
         try:
             value = value[part]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             return None
     return value
 

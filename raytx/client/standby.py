@@ -64,7 +64,7 @@ class Standby:
         if self._share is not None:
             self._share.detach()
 
-    def for_child_process(self) -> "Standby":
+    def for_child_process(self) -> Standby:
         return Standby(self._joined, self._settings)
 
     def _start(self, fail: Callable[[str], None]) -> None:

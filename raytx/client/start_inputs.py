@@ -61,7 +61,7 @@ class StartInput:
         except _PASSING as error:
             why = f"{self.name}: validation raised {describe_failure(error)}"
             raise unreachable_error(f"{why}: try again") from error
-        except (DefiniteError, KeyboardInterrupt):
+        except DefiniteError, KeyboardInterrupt:
             raise
         except BaseException as error:
             # A signal's handler may have raised SystemExit, which would not happen a second time.
@@ -96,7 +96,7 @@ class StartInput:
         try:
             with FORK_GATE, closing(LogReader(self._deployment.place.read_log())) as log:
                 stored = log.by_key(key)
-        except (StoreError, RaytxError):
+        except StoreError, RaytxError:
             return error
         if stored is None or stored.begun.saga != self.name:
             return error
@@ -135,7 +135,7 @@ class StartInput:
         call = shard_actor(0), "check_input", self._question
         try:
             (answer,) = self._deployment.ask([call], stretched(ASK_S_MAX))
-        except (StoreError, RaytxError):
+        except StoreError, RaytxError:
             return
         if answer and msgspec.msgpack.decode(answer):
             raise code_differs(error) from None

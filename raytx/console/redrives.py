@@ -32,7 +32,7 @@ class RedriveForm(NamedTuple):
     include: Sequence[str]
 
     @classmethod
-    def read(cls, fields: QueryParams) -> "RedriveForm":
+    def read(cls, fields: QueryParams) -> RedriveForm:
         ids = fields.getlist("id")
         include = fields.getlist("include")
         if (problem := check_include(include)) is not None:

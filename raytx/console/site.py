@@ -67,7 +67,7 @@ def build_site(queries: Queries, connection: ConsoleConnection, access: Access) 
         try:
             if isinstance(refused, FormExpired) and request.scope["path"] != "/logout":
                 return logins.after_expiry(request)
-        except (RaytxError, RequestRefused):
+        except RaytxError, RequestRefused:
             # The fields fit none of the console's forms.
             pass
         return _error_page(site, request, refused)

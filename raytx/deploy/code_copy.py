@@ -135,7 +135,7 @@ def read_code(data_dir: Path, digest: str) -> DeployedCode | None:
     try:
         data = (data_dir / FOLDER / digest / CODE_MANIFEST).read_bytes()
         return msgspec.json.decode(data, type=DeployedCode)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -9,8 +9,6 @@ def is_loopback(host: str) -> bool:
     The only host name that counts as loopback is `localhost`.
     """
     try:
-        # Before Python 3.13, `is_loopback` is false for an IPv4-mapped address.
-        address = ipaddress.ip_address(host.strip("[]"))
-        return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
         return host.lower() == "localhost"

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from importlib.util import find_spec
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -45,7 +45,6 @@ UNCONFIRMED_S_MAX = 10.0
 # when another process changes it.
 POLL_S = 0.05
 
-T = TypeVar("T")
 
 RELEASES_MAX: Final = 20
 
@@ -87,7 +86,7 @@ class RecordWatch:
             self.problem = error.message
 
 
-def poll(
+def poll[T](
     read: Callable[[], T], is_done: Callable[[T], bool], wait_s: float, every_s: float = POLL_S
 ) -> T:
     """Poll until the expected value appears or `Patience` runs out; return the last value."""
@@ -256,7 +255,7 @@ class RunMode(Enum):
     IN_PROGRAM = auto()
 
     @classmethod
-    def of(cls, record: DeploymentRecord | None) -> "RunMode":
+    def of(cls, record: DeploymentRecord | None) -> RunMode:
         """Return the mode of the latest run or, before the first, the default."""
         if record is None:
             return cls.ON_RAY

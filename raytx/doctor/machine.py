@@ -34,7 +34,7 @@ from raytx.orchestrator.storage.system import processor_count, require_ray_suppo
 from raytx.orchestrator.values.shell_words import shell_word
 
 # The versions that pyproject.toml allows.
-RAY_MIN = (2, 52)
+RAY_MIN = (2, 55)
 RAY_BELOW = (2, 62)
 # This version has json_each built in, and supports partial indexes and WITHOUT ROWID tables.
 SQLITE_MIN = (3, 38, 0)

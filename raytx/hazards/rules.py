@@ -237,7 +237,7 @@ class HazardRules:
     owner: str = ""
 
     @classmethod
-    def of(cls, allow: Collection[str], owner: str = "") -> "HazardRules":
+    def of(cls, allow: Collection[str], owner: str = "") -> HazardRules:
         allowed = frozenset(one for one in Hazard if one in allow or f"{owner}.{one}" in allow)
         return cls(allowed, owner)
 

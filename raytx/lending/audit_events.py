@@ -9,8 +9,7 @@ from typing import Any
 def listen_to(names: Iterable[str], listener: Callable[[str, tuple[Any, ...]], None]) -> None:
     """Call the listener for these events, and run no Python code for any others.
 
-    A hook written in Python would let threads switch inside `sys.settrace`. On Python 3.11, that
-    kills any thread that starts at the same moment under a debugger or a coverage tool.
+    A hook written in Python would slow down every audited call, such as `id` and `sys._getframe`.
     """
 
     def setter(name: str, _events: object, arguments: tuple[Any, ...]) -> None:

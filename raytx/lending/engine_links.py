@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakSet
 
 from sqlalchemy import Engine, NullPool, Pool, event
@@ -31,8 +31,6 @@ from .silence.activity import Activity, LoopActivity, follow_psycopg
 from .silence.login_limit import LoginLimit
 from .silence.routes import PostgresRoute
 
-T = TypeVar("T")
-
 _WITH_ROWS: Final = ("SELECT ", "SELECT\n", "SHOW", "FETCH", "WITH", "EXECUTE")
 
 # An engine learns about its server on its first connection, for which the others must wait.
@@ -49,7 +47,7 @@ def open_engine_link(
     report: Callable[[str], object],
     *,
     is_named: bool,
-) -> "EngineLink":
+) -> EngineLink:
     """Open a connection of an engine.
 
     Args:
@@ -121,7 +119,7 @@ class EngineLink(Link):
         chosen = self.engine.get_execution_options().get("isolation_level", "AUTOCOMMIT").upper()
         return (level if chosen == "AUTOCOMMIT" else str(chosen)).lower().replace("_", " ")
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         return call_on(self._loop, function) if self._loop else function()
 
     def can_call(self) -> bool:

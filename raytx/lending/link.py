@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from importlib import import_module
 from threading import RLock
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from .drivers.driver_errors import as_psycopg_errors
 from .drivers.proxies import let_psycopg2_take_proxies
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from psycopg.pq.abc import PGresult
 
 
-T = TypeVar("T")
 # A function that receives the text and the parameters of a statement.
 Note = Callable[[object, object], object]
 
@@ -76,7 +75,7 @@ class Link(ABC):
         """Whether a statement is running. Any thread may ask."""
         return self.status() is TransactionStatus.ACTIVE
 
-    def note_session(self, *, is_pooled: bool) -> None:  # noqa: B027 - few drivers care
+    def note_session(self, *, is_pooled: bool) -> None:
         """Finish opening the connection, now that it is watched and its session is known."""
 
     def set_up(self, _note: Note, /) -> str:
@@ -89,7 +88,7 @@ class Link(ABC):
         """Report the warning of each commit that no longer waits for a synchronous standby."""
         return nullcontext()
 
-    def call(self, function: Callable[[], T]) -> T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call a function in the thread in which the connection may be used."""
         return function()
 

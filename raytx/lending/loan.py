@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from ..hazards.rules import Hazard, tagged
 from .app_errors import HazardError, UnsupportedCodeError, quick_stack, whole_stack
@@ -24,8 +24,6 @@ from .savepoints.constraints import Deferrables
 from .settings.session_state import KEEP_LOCKS, Mentions, only_reads
 from .settings.shared_settings import SharedSettings
 from .statements import Effect, text_of
-
-T = TypeVar("T")
 
 LOAN: Final[ContextVar[Loan | None]] = ContextVar("raytx_loan", default=None)
 HAS_RETURNED: Final = (
@@ -155,7 +153,7 @@ class Loan:
         # `raytx test` would blame a handler for a needless look at the clock.
         return bool(self.abandoned_until_s) and time.monotonic() < self.abandoned_until_s
 
-    def run(self, handler: Callable[[], T], keeps: Callable[[T], bool]) -> T:
+    def run[T](self, handler: Callable[[], T], keeps: Callable[[T], bool]) -> T:
         """Call the handler. Afterwards, the caller must keep or undo the step."""
         token = LOAN.set(self)
         is_strict = self.lender.refuses_caught_errors
@@ -252,7 +250,7 @@ class Loan:
         elif settings:
             settings.enter(borrower, effects)
 
-    def send(
+    def send[T](
         self, borrower: Borrower | None, method: Callable[..., T], /, *values: Any, **options: Any
     ) -> T:
         """Call a cursor's method that sends one of the app's statements."""
@@ -388,7 +386,7 @@ class Loan:
         is_changed = self.mentioned.sets_constraints
         return self.deferrables.key_checks(self.link, is_timing_changed=is_changed)
 
-    def _call(self, send: Callable[[], T]) -> T:
+    def _call[T](self, send: Callable[[], T]) -> T:
         self.is_sending = True
         try:
             return send()

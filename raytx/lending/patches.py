@@ -97,7 +97,6 @@ _FOR_CALLS: Final = (
     "asyncio:new_event_loop",
     "asyncio.events:new_event_loop",
     # From the creation of the app loop, which could otherwise start no subprocess in that case.
-    "asyncio.events:get_child_watcher",
 )
 # These are only installed in the processes of a deployment on Ray.
 _FOR_DEPLOYMENTS: Final = (

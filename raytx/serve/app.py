@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 from pydantic import ValidationError
@@ -223,9 +223,6 @@ def ray_serve_app(
 
     options = {"max_ongoing_requests": ONGOING_REQUESTS_MAX, **(deployment or {})}
     return serve.deployment(**options)(serve.ingress(build)(Raytx)).bind()
-
-
-_T = TypeVar("_T")
 
 
 class _Wait(NamedTuple):
@@ -624,13 +621,13 @@ class HttpApi:
             finally:
                 self._waits.discard(wait)
 
-    async def _read_log(self, find: Callable[[LogReader], _T]) -> _T:
+    async def _read_log[T](self, find: Callable[[LogReader], T]) -> T:
         """Read the log.
 
         A failed read says nothing about the transaction, so its error is never definite.
         """
 
-        def read() -> _T:
+        def read() -> T:
             with open_log(self._client.deployment.place) as log:
                 return find(log)
 

@@ -132,7 +132,7 @@ def date_reader(date_format: str | None) -> Callable[[str], int]:
 def _formatted(text: str, date_format: str) -> datetime:
     try:
         return datetime.strptime(text, date_format)  # noqa: DTZ007 - the offset is optional
-    except (ValueError, re.error):
+    except ValueError, re.error:
         raise ValueError(f"{text[:40]!r} does not match --date-format {date_format!r}") from None
 
 

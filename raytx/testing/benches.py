@@ -257,7 +257,7 @@ class ServiceBench:
             result, encoded, _ = thread_limit().call(
                 inf, used.run, operation, command, request, None
             )
-        except (Exception, TookTooLongError):
+        except Exception, TookTooLongError:
             # The failure may be due to another transaction's uncommitted writes. In that case, the
             # step waits for that transaction and runs again.
             if not used.is_speculative:

@@ -31,7 +31,7 @@ class _BoundedHeads(HttpToolsProtocol):
 
     _head_bytes = 0
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         while data and not self.transport.is_closing():
             room = HEAD_BYTES_MAX - self._head_bytes
             if not room:

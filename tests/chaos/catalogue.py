@@ -66,7 +66,7 @@ class Occurrences:
                 found = json.loads(line)
                 by = str(found["by"])
                 counts = {str(row): int(times) for row, times in found["marks"].items()}
-            except (ValueError, TypeError, KeyError, AttributeError):
+            except ValueError, TypeError, KeyError, AttributeError:
                 raise ValueError(f"{path}:{number} is no line of marks") from None
             self.add(by, counts)
 

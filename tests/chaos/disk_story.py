@@ -257,7 +257,7 @@ class Lives:
             self._may_be(under_way)
         except DefiniteError as error:
             raise LostError(f"{self.disk!r}: refused after step {self.done}: {error}") from error
-        except (sqlite3.Error, OSError):
+        except sqlite3.Error, OSError:
             self.disk.process_kill(self.story.path)
             # The disk has room again for the next process.
             self.disk.capacity = None

@@ -101,7 +101,7 @@ def judge(subject: Subject, path: str, damaged: bytes) -> str:
         store = subject.story.open(disk)
         state = state_of(store)
         store.close()
-    except (RaytxError, sqlite3.Error, StoreError):
+    except RaytxError, sqlite3.Error, StoreError:
         return "refused"
     except Exception as error:  # noqa: BLE001 - any other error is of the class "raw"
         print(f"raw: {subject.name}, {path}: {type(error).__name__}: {error}", file=sys.stderr)
@@ -117,7 +117,7 @@ def found(subject: Subject, disk: SimulatedDisk) -> bool:
     """Whether the log's verification, or the checksums of a service's store, show the damage."""
     try:
         return bool(subject.story.check(disk))
-    except (RaytxError, sqlite3.Error, StoreError, ValueError):
+    except RaytxError, sqlite3.Error, StoreError, ValueError:
         return True
 
 

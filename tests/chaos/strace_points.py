@@ -244,7 +244,7 @@ def work_through(kind: str, directory: Path, steps: list[Any], acknowledging: in
             os.write(acknowledging, b"%d\n" % number)
         store.close()
         code = 0
-    except (sqlite3.Error, OSError):
+    except sqlite3.Error, OSError:
         code = FAILED
     finally:
         os._exit(code)

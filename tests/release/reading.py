@@ -173,9 +173,6 @@ def unpack(name: str, to: Path) -> Path:
     # That sample's app has left the package, so supply it under the name that the data has.
     sys.modules["actors.bank"] = two_banks
     with tarfile.open(folder(name) / f"{name}.tar.xz") as packed:
-        packed.extraction_filter = getattr(
-            tarfile, "data_filter", None
-        )  # early releases of Python 3.11 have none
         packed.extractall(to)
     return to / name
 

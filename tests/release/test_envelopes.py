@@ -83,7 +83,7 @@ def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, name):
         ) as response:
             assert lost(then["response_headers"], dict(response.headers)) == []
             events = replayed(db, envelopes, then["rows"], events_in(response.iter_lines()))
-        assert lost(then["events"], list(map(with_released_names, events, then["events"]))) == []
+        assert lost(then["events"], list(map(with_released_names, events, then["events"], strict=False))) == []
         if events[-1]["outcome"] == "prepared":
             assert committed_receipts(db, envelopes[-1]) == [
                 tuple(envelopes[-1]["prepare"]["receipt"])

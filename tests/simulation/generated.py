@@ -424,7 +424,7 @@ class _FlowRun:
         try:
             async with self.tx.attempt():
                 await self.run(stage.body)
-        except (Abort, StepError):
+        except Abort, StepError:
             del self.holds[kept:]
 
     async def gather(self, stage: Stage, _index: int) -> None:

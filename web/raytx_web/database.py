@@ -6,7 +6,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from .blocked_loop import gevent_warning
 from .hazards.rules import HazardRules
@@ -20,7 +20,6 @@ from .lending.savepoints.constraints import Deferrables
 from .lending.session import LentSession
 from .reports import Warnings, app_line
 
-T = TypeVar("T")
 # None under WSGI.
 Loop = AbstractEventLoop | None
 # Returns when an envelope may prepare its transaction.
@@ -115,7 +114,7 @@ class Connections:
         self._idle: list[Connection] = []
         self.warnings = Warnings()
 
-    def take(self, loop: Loop, first: Callable[[Connection], T]) -> tuple[Connection, T]:
+    def take[T](self, loop: Loop, first: Callable[[Connection], T]) -> tuple[Connection, T]:
         """Call `first` with a connection, and again with another one if that was broken."""
         while True:
             idle = self._take_idle(loop)

@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from .hazards.rules import DEFAULT_RULES, OF_MIDDLEWARE, ON_REQUEST, HazardRules
 
@@ -34,7 +34,6 @@ _KEY: Final = re.compile(r"[0-9a-f]{64}")
 _NUMBER: Final = re.compile(r"[0-9]{1,19}")
 _INT_MAX: Final = 2**31 - 1
 
-T = TypeVar("T")
 Headers = Sequence[tuple[str, str]]
 # The keys and indexes that lead to a value in a JSON document.
 Place = tuple[str | int, ...]
@@ -251,7 +250,7 @@ def parse(body: bytes) -> Envelope:
     """Raise `MalformedError`, with the name of the field, unless `body` is a valid envelope."""
     try:
         fields = _typed(json.loads(body), dict, "the envelope")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise MalformedError("the envelope is not JSON") from None
     requests = _typed(fields.get("requests"), list, "requests")
     kept = _number(fields.get("kept", 0), "kept", lowest=0, highest=REQUESTS_MAX)
@@ -358,7 +357,7 @@ def _place(value: object, name: str) -> Place:
     return keys
 
 
-def _typed(value: Any, kind: type[T], name: str) -> T:
+def _typed[T](value: Any, kind: type[T], name: str) -> T:
     if type(value) is not kind:
         raise MalformedError(f"{name} must be a {kind.__name__}, not {type(value).__name__}")
     return value
@@ -380,7 +379,7 @@ def _text(value: object, pattern: re.Pattern[str], name: str) -> str:
 def _key_of(secret: str) -> bytes:
     try:
         return base64.b64decode(secret.removeprefix("whsec_"), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return b""
 
 

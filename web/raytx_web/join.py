@@ -47,7 +47,7 @@ class Join:
             app's own tests, but cannot take part in a flow.
     """
 
-    def __new__(cls, app: Any, **_: Any) -> "Join":  # noqa: PYI034 - it returns a subclass
+    def __new__(cls, app: Any, **_: Any) -> Join:  # noqa: PYI034 - it returns a subclass
         """Choose a subclass, because servers recognize ASGI by an `async def __call__`."""
         return super().__new__(_AsgiJoin if _is_asgi(app) else _WsgiJoin)
 

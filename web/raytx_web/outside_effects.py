@@ -44,7 +44,7 @@ _OF_PROGRAMS: Final = ("subprocess.Popen", "os.system", "os.posix_spawn", "os.ex
 _OF_SOCKETS: Final = ("socket.sendto", "socket.sendmsg")
 _LIBRARIES: Final = ("/site-packages/", "/dist-packages/", f"{sysconfig.get_path('stdlib')}/")
 _BYTECODE: Final = re.compile(r"/__pycache__\b|\.pyc\b")
-_RUNNING: Final[WeakKeyDictionary[Loan, "_Recording"]] = WeakKeyDictionary()
+_RUNNING: Final[WeakKeyDictionary[Loan, _Recording]] = WeakKeyDictionary()
 
 
 class OutsideEffects:

@@ -48,7 +48,7 @@ def _value(
         if (at := reference.response) not in documents:
             documents[at] = _decode(responses[at].body)
         return _at(documents[at], reference.field)
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         raise CannotJoinError(
             f"{request} refers to the field {list(reference.field)} of response "
             f"{reference.response}, which is not JSON or has no such field",
@@ -75,7 +75,7 @@ def _with_values(request: Request, values: dict[Place, object]) -> bytes:
             path = (0, *place)
             _at(root, path)
             _at(root, path[:-1])[path[-1]] = value
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         raise CannotJoinError(f"{request} has no JSON body with the field {list(place)}") from None
     return _encode(root[0]).encode()
 

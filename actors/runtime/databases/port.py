@@ -24,7 +24,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, FailureCause, Receipt, Waits
@@ -36,7 +36,6 @@ from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.connection_limit import ConnectionLimit
 from raytx.orchestrator.storage.place import Loss
 
-T = TypeVar("T")
 Handler = Callable[[Any], Any]
 Warn = Callable[[str], None] | None
 Attempted = jobs.Answer | BaseException
@@ -219,7 +218,7 @@ class LaneSession(Protocol):
     def enter_step(self, run: jobs.Run) -> None:
         """Set the savepoint for the command's position."""
 
-    def call(self, handler: Callable[[Any], T]) -> T | Refused:
+    def call[T](self, handler: Callable[[Any], T]) -> T | Refused:
         """Call the step's handler with a `db` on which it cannot end the transaction.
 
         If its SQL raises, remove any values from the exception, and have one of the dialect's
@@ -244,7 +243,7 @@ class LaneSession(Protocol):
     def rollback(self) -> None:
         """Undo all steps unless they have been sealed, and reset the session."""
 
-    def read(self, limits: Timeouts, query: Callable[..., T], /, *arguments: Any) -> T:
+    def read[T](self, limits: Timeouts, query: Callable[..., T], /, *arguments: Any) -> T:
         """Like `call`, but in a read-only transaction of its own, with one snapshot."""
 
     def is_waiting(self) -> bool:

@@ -4,14 +4,12 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from raytx.orchestrator.values.notes import without_notes
 
-K = TypeVar("K")
-V = TypeVar("V")
 _NOTHING: Final[Any] = object()
 
 # The maximum number of times per batch that `KeyGuesser` predicts which keys will be read. Keys
@@ -25,7 +23,7 @@ _FIELDS_MAX = 64
 _DEPTH_MAX = 8
 
 
-class LruCache(Generic[K, V]):
+class LruCache[K, V]:
     """A cache of recently used values, in two generations.
 
     A value that is used moves to the young generation. When the young generation is full, it
@@ -190,6 +188,6 @@ def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
 def _decoded(request: bytes) -> Any:
     try:
         return msgspec.msgpack.decode(without_notes(request))
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         # No handler runs for an invalid request, so it reads no keys.
         return None

@@ -83,7 +83,7 @@ def _watched_operations(
 
 
 def _watching(
-    handler: Callable[..., Any], on_loss: Callable[["_Copy", Any], None]
+    handler: Callable[..., Any], on_loss: Callable[[_Copy, Any], None]
 ) -> Callable[..., Any]:
     @wraps(handler)
     def call(state: State, *arguments: Any) -> Any:

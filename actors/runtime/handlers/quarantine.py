@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from enum import IntEnum
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -37,8 +37,6 @@ _SLOT_BYTES: Final = 256
 
 # The message for which the current task makes an external call. Child tasks inherit this variable.
 CALLING: Final[ContextVar[Command | None]] = ContextVar("calling", default=None)
-
-T = TypeVar("T")
 
 
 class MarkSlot(IntEnum):
@@ -123,7 +121,7 @@ def _read(path: Path, header: bytes) -> list[Mark]:
         slots = range(_SLOT_BYTES, len(content), _SLOT_BYTES)
         marks = [content[slot + 1 : slot + 1 + content[slot]] for slot in slots]
         return [msgspec.msgpack.decode(mark, type=Mark) for mark in marks if mark]
-    except (FileNotFoundError, IndexError, msgspec.DecodeError):
+    except FileNotFoundError, IndexError, msgspec.DecodeError:
         # After a power failure, the file may contain garbage.
         return []
 
@@ -154,7 +152,7 @@ class Quarantine(Suspects):
             return None
         return cls(service, store, run, marks)
 
-    def run(self, slot: MarkSlot, mark: Mark, code: Callable[..., T], *arguments: Any) -> T:
+    def run[T](self, slot: MarkSlot, mark: Mark, code: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code while the crash mark is set."""
         if self._suspects and (mark.transaction, mark.step) in self._suspects:
             with self._alone:
@@ -170,7 +168,7 @@ class Quarantine(Suspects):
         for slot in slots or self.marks.slots:
             self.marks.clear(slot)
 
-    def _run_marked(
+    def _run_marked[T](
         self, slot: MarkSlot, mark: Mark, code: Callable[..., T], arguments: tuple[Any, ...]
     ) -> T:
         self.marks.set(slot, mark)

@@ -77,7 +77,7 @@ class LockingState(OperationState):
     """The state of a `transact_` handler, whose takes and adds do not read their key."""
 
     __slots__ = ()
-    _batch: "KeysUsed"
+    _batch: KeysUsed
 
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:

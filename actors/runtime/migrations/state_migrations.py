@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raytx.actors.runtime.handler_state.state import BatchState, OperationState, decode_value
 from raytx.actors.runtime.handlers.binding import definition_error
@@ -33,7 +33,6 @@ from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.redaction import redact
 
 StateMigration = Callable[[str, Any], Mapping[str, Any]]
-MigrationT = TypeVar("MigrationT", bound=StateMigration)
 # A callback that receives a description of the work so far.
 Progress = Callable[[str], None]
 
@@ -45,7 +44,7 @@ _DUPLICATE: Final = (
 )
 
 
-def backward_compatible(migration: MigrationT) -> MigrationT:
+def backward_compatible[MigrationT: StateMigration](migration: MigrationT) -> MigrationT:
     """Declare that the code from before a state migration can use the migrated state.
 
     You can then go back to the older code. The migration is not undone and never runs again, so
@@ -244,7 +243,7 @@ def _takes_key_and_value(function: Any) -> bool:
         return False
     try:
         signature_of(function).bind("", None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -66,7 +66,7 @@ def watch(wrap: _Wrap) -> frozenset[str]:
 def _install(targets: tuple[str, ...], wrap: _Wrap) -> bool:
     try:
         functions = {target: resolve_name(target) for target in targets}
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         # Another version of the client may have other functions.
         return False
     for target, function in functions.items():

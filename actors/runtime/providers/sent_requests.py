@@ -19,14 +19,13 @@ from logging import LogRecord
 from pkgutil import resolve_name
 from queue import LifoQueue
 from threading import Thread
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raytx.actors.runtime.providers import compiled_clients
 from raytx.actors.runtime.providers.call_errors import has_failed_to_connect
 from raytx.lending import patches
 from raytx.lending.audit_events import listen_to
 
-T = TypeVar("T")
 _Function = Callable[..., Any]
 
 # How long a call that could not connect waits for its other tasks to fail too.
@@ -77,7 +76,7 @@ class SentRequests:
     tasks: list[asyncio.Task[Any]] = field(default_factory=list)
     jobs: set[object] = field(default_factory=set)
 
-    async def watch(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def watch[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Make the call. Only the app's code may run in it, because raytx uses threads too."""
         _install()
         self.watched_clients = compiled_clients.watch(_noting)
@@ -111,7 +110,7 @@ class SentRequests:
 SENT: Final[ContextVar[SentRequests | None]] = ContextVar("raytx_sent_requests", default=None)
 
 
-def follow(submit: Callable[[_Function], T], job: _Function) -> T:
+def follow[T](submit: Callable[[_Function], T], job: _Function) -> T:
     """Give a job to a pool of threads, and go on watching the current call there."""
     if (sent := SENT.get()) is None or sent.may_have_sent:
         return submit(job)
@@ -128,7 +127,7 @@ def follow(submit: Callable[[_Function], T], job: _Function) -> T:
     return unwatched(submit, watched)
 
 
-def unwatched(function: Callable[..., T], /, *values: Any, **options: Any) -> T:
+def unwatched[T](function: Callable[..., T], /, *values: Any, **options: Any) -> T:
     """Call a function that sends no request, although it may use a thread."""
     result: T = _run_for(None, function, *values, **options)
     return result

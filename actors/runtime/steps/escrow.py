@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
@@ -82,10 +82,7 @@ class Stakeholder(Protocol):
     transaction: str
 
 
-E = TypeVar("E", bound=Stakeholder)
-
-
-class Escrow(Generic[E]):
+class Escrow[E: Stakeholder]:
     """The stakes of a service's running entries, by key. `value` reads a committed quantity.
 
     Attributes:
@@ -244,5 +241,5 @@ class Escrow(Generic[E]):
         return holders.get(entry.transaction, 0) if holders else 0
 
 
-def _of_others(amounts: dict[E, int], entry: E) -> int:
+def _of_others[E: Stakeholder](amounts: dict[E, int], entry: E) -> int:
     return sum(amounts.values()) - amounts.get(entry, 0)

@@ -51,7 +51,7 @@ class Retention(msgspec.Struct, frozen=True):
     def has_expired(self, transaction: str) -> bool:
         return began_ms_of(transaction) < self.watermark_ms and transaction not in self.exempt
 
-    def joined(self, watermark_ms: int, exempt: Iterable[str]) -> "Retention":
+    def joined(self, watermark_ms: int, exempt: Iterable[str]) -> Retention:
         """Merge another sender's retention into this one; the newer watermark wins.
 
         If the watermarks are equal, the exempt sets are combined. This is needed because a shard

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from functools import partial
 from types import FrameType
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 
 from raytx.actors.runtime.handlers.handler_threads import HANDLER_THREADS
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
@@ -18,9 +18,6 @@ from raytx.orchestrator.rpc.late_executor import settle
 
 # A handler that has not given way after this time probably needs a lock of the other one.
 TURN_S_MAX: Final = 1.0
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 
 class _Skipping(selectors.DefaultSelector):
@@ -48,7 +45,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         """Seconds skipped so far."""
         return self._clock.skipped_s
 
-    def run_in_executor(
+    def run_in_executor[*Ts, T](
         self, executor: Any, func: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
         """Run a plain handler at once, because the clock would skip the time of its thread."""
@@ -62,7 +59,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             future.set_result(func(*args))
         return future
 
-    def finish(self, work: Coroutine[Any, Any, T], *, overlaps: bool = False) -> T:
+    def finish[T](self, work: Coroutine[Any, Any, T], *, overlaps: bool = False) -> T:
         """Run a coroutine to completion; raises `OutsideCall` if it opens a connection.
 
         `overlaps` says that the coroutine runs several handlers at once.
@@ -72,7 +69,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             return self.run_until_complete(work)
 
 
-async def run_in_turns(handler: Callable[[], T]) -> T:
+async def run_in_turns[T](handler: Callable[[], T]) -> T:
     """Let the plain handlers of a simulation overlap, in an order that every run repeats.
 
     Each handler has a thread, but only one thread runs at a time. It gives way at each

@@ -1,4 +1,4 @@
-FROM python:3.13
+FROM python:3.14
 ARG RAYTX_REPOSITORY
 RUN pip install fastapi uvicorn alembic \
     "raytx-slim[sqlalchemy,http] @ git+$RAYTX_REPOSITORY#subdirectory=slim"

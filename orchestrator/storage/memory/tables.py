@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.histogram import BOUNDS_OF_COMMITS_MS, Histogram
@@ -81,10 +81,7 @@ class Contents(ABC):
         return contents
 
 
-C = TypeVar("C", bound=Contents)
-
-
-class MemoryTables(Tables, Generic[C]):
+class MemoryTables[C: Contents](Tables):
     """A journal, open for its owner. `contents` reflects that owner's last commit."""
 
     _CONTENTS: type[C]

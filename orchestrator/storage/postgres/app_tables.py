@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import psycopg
 
@@ -25,8 +25,6 @@ from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.days import create_day
 from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
-
-T = TypeVar("T")
 
 # This query builds two statements. The first restores all of the session's settings. The second
 # restores only the settings that control when the server closes the session.
@@ -57,7 +55,7 @@ class AppTables(PostgresServiceTables):
             self._transaction = self._lend(timeouts, first=first)
         return self._transaction
 
-    def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
+    def read[T](self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code between batches, in a read-only transaction with one snapshot.
 
         Raises `TransactionLostError` if the connection is lost.
@@ -150,7 +148,7 @@ class AppTables(PostgresServiceTables):
         connection.script(ROLLBACK)
         super()._give_up(connection)
 
-    def _attempt(self, work: Callable[[PostgresConnection], T]) -> T:
+    def _attempt[T](self, work: Callable[[PostgresConnection], T]) -> T:
         # Clean up after any exception, including a query's time limit, which can interrupt `read`
         # at any line.
         if self._is_lent:

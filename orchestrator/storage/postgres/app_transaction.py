@@ -17,7 +17,7 @@ the role lacks USAGE on its schema.
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 import psycopg
 from psycopg.adapt import AdaptersMap
@@ -33,8 +33,6 @@ from raytx.orchestrator.storage.app_sql import TransactionMisusedError
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
 from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-
-T = TypeVar("T")
 
 READ_ONLY: Final = "ISOLATION LEVEL REPEATABLE READ READ ONLY"
 _READ_WRITE: Final = "READ WRITE"
@@ -95,7 +93,7 @@ class AppTransaction:
         """Pick up constraints that were created or dropped; may raise `psycopg.Error`."""
         self._immediate, self._unnamed = self.connection.first_row(INITIALLY_IMMEDIATE)
 
-    def call(self, handler: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, handler: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code with psycopg's connection; call `keep` or `undo` afterwards."""
         with without_values(), guarded(self.connection.driver) as driver:
             return handler(driver, *arguments)
@@ -137,7 +135,7 @@ class AppTransaction:
         try:
             check_open(self.connection.driver.info.transaction_status)
             self._release(after=ROLLBACK)
-        except (psycopg.Error, TransactionLostError):
+        except psycopg.Error, TransactionLostError:
             self.connection.close()
 
     def _next_savepoint(self, after: str) -> None:
@@ -183,7 +181,7 @@ def check_no_error_was_caught(status: TransactionStatus) -> None:
         )
 
 
-def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
+def call_on_snapshot[T](snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
     """Call the app's code with a read-only connection that sees the given snapshot."""
     url, moment = snapshot.export()
     with closing(PostgresConnection(url, "audit")) as connection:

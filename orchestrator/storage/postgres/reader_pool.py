@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -23,14 +23,12 @@ from raytx.orchestrator.storage.postgres.schema import CATALOG, StoreEntry, cata
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.tables import Rows, SqlQuery
 
-T = TypeVar("T")
-
 # How many idle connections a process keeps. Connecting costs the server more than most reads.
 IDLE_MAX: Final = 2
 # Idle connections are kept per pid, because a forked child must not use its parent's.
-_idle: dict[int, list["Reader"]] = {}
+_idle: dict[int, list[Reader]] = {}
 # The connections that are in use, each with the process and the thread that have taken it.
-_taken: "WeakKeyDictionary[Reader, tuple[int, int]]" = WeakKeyDictionary()
+_taken: WeakKeyDictionary[Reader, tuple[int, int]] = WeakKeyDictionary()
 
 
 class Reader(PostgresConnection):
@@ -69,7 +67,7 @@ def read_deployment(
     return run_repeatable(url, read)
 
 
-def run_repeatable(url: DatabaseUrl, work: Callable[[Reader], T]) -> T:
+def run_repeatable[T](url: DatabaseUrl, work: Callable[[Reader], T]) -> T:
     """Like `borrowed`, but a round trip shorter, for work that may safely run more than once."""
     reader, result = take(url, work)
     give_back(reader)
@@ -105,7 +103,7 @@ def login_problem(url: DatabaseUrl) -> str:
     return ""
 
 
-def take(url: DatabaseUrl, first_use: Callable[[Reader], T]) -> tuple[Reader, T]:
+def take[T](url: DatabaseUrl, first_use: Callable[[Reader], T]) -> tuple[Reader, T]:
     """Return a connection on which `first_use` has succeeded, and its result; see `borrowed`."""
     for reader in _take_idle():
         # The server or the tables may have gone away while the connection was idle.
@@ -153,7 +151,7 @@ def _lacks_room(error: Exception) -> bool:
     return isinstance(error, psycopg.Error) and lacks_room(error)
 
 
-def _use(reader: Reader, work: Callable[[Reader], T]) -> tuple[Reader, T]:
+def _use[T](reader: Reader, work: Callable[[Reader], T]) -> tuple[Reader, T]:
     _taken[reader] = os.getpid(), threading.get_ident()
     try:
         return reader, work(reader)

@@ -63,10 +63,12 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
             connection.script(f"SET LOCAL statement_timeout = 0; DELETE FROM {table}")
             stream = rows()
             while chunk := list(islice(stream, CHUNK_ROWS)):
-                connection.rows(insert, list(map(array, types, zip(*chunk, strict=True))))
+                connection.rows(
+                    insert, list(map(array, types, zip(*chunk, strict=True), strict=True))
+                )
             for start in range(0, len(locks), CHUNK_ROWS):
                 columns = zip(*locks[start : start + CHUNK_ROWS], strict=True)
-                connection.rows(update, list(map(array, _LOCK_TYPES, columns)))
+                connection.rows(update, list(map(array, _LOCK_TYPES, columns, strict=True)))
             write_meta(connection, self._store, *meta)
 
         try:

@@ -117,7 +117,7 @@ def _copy(files: Files, path: Path) -> None:
         _apply_log(files, draft)
         with closing(files.open(draft)) as file:
             file.sync()
-    except (sqlite3.Error, OSError):
+    except sqlite3.Error, OSError:
         # Remove the failed copy, so that it does not use up disk space.
         with suppress(OSError):
             _remove(files, draft)

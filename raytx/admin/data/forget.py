@@ -6,7 +6,7 @@ A webhook that is sent after an erasure lacks the transaction's results too.
 import re
 import time
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -53,8 +53,6 @@ REFUSALS: Final = {
     ForgetStatus.UNKNOWN: (ErrorCode.UNKNOWN, "the log has no such transaction"),
     ForgetStatus.DAMAGED: (ErrorCode.STORE_REFUSED, "its records are damaged: run `raytx audit`"),
 }
-
-T = TypeVar("T")
 
 
 def checked_selection(query: TransactionQuery, reason: str) -> TransactionQuery:
@@ -177,7 +175,7 @@ class Erasure:
             # Poll, because one call cannot last as long as a compaction.
             time.sleep(POLL_S)
 
-    def _ask(self, method: str, payload: bytes, kind: type[T]) -> T:
+    def _ask[T](self, method: str, payload: bytes, kind: type[T]) -> T:
         until_s = time.monotonic() + self._timeout_s
         while True:
             try:

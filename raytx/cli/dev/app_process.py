@@ -178,7 +178,7 @@ def _imported(folder: DevFolder, path: str) -> App:
         folder.note(outside_files=outside_files, libraries=libraries_in_use())
 
 
-def _databases(folder: DevFolder, project: Project, feature: str) -> "DevDatabases":
+def _databases(folder: DevFolder, project: Project, feature: str) -> DevDatabases:
     with from_extra("postgres", feature):
         from raytx.cli.dev.databases import DevDatabases  # noqa: PLC0415 - psycopg is an extra
     return DevDatabases(folder, project)

@@ -333,7 +333,7 @@ class Checker(ReleaseCheck):
         for child in filter(None, (self._new, self._old)):
             child.close()
 
-    def _ask(self, job: "_Job", doing: str) -> str:
+    def _ask(self, job: _Job, doing: str) -> str:
         answer = self._new.ask(_Task(job), self._progress)
         if answer is None:
             raise self._new.has_exited(doing)

@@ -114,7 +114,7 @@ class MigrationTrials:
         deployed = self._deployed.get(service.name, ())
         return service.name in self._notes or len(deployed) > len(service.state_migrations)
 
-    def _try(self, trial: "_Trial") -> None:
+    def _try(self, trial: _Trial) -> None:
         if (notes := self._notes.get(trial.service.name)) is None:
             self._notes[trial.service.name] = _try_all(trial)
             return

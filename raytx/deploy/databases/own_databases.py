@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
 from raytx.actors.runtime.databases.attributes import has_engine, workers_of
@@ -38,8 +38,6 @@ from raytx.orchestrator.wire.records import Begun
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.databases.access import DatabaseAccess
-
-T = TypeVar("T")
 
 
 # A connected service is idle most of the time, so a few looks find it. The sessions of one that has
@@ -73,7 +71,7 @@ class ServiceDatabases(ExitStack):
                 self.reached[name] = self.enter_context(closing(database))
         self._drop_strangers(app, deployed)
 
-    def ask(self, request: Callable[[DatabaseAccess], T]) -> dict[str, T]:
+    def ask[T](self, request: Callable[[DatabaseAccess], T]) -> dict[str, T]:
         """Return the answers of the databases that can be reached, by service."""
         answers = {}
         for name, database in list(self.reached.items()):

@@ -611,7 +611,7 @@ def serves_other_data(place: Place, record: DeploymentRecord) -> bool:
         status = msgspec.msgpack.decode(
             ray.get(asked, timeout=stretched(PROBE_S_MAX)), type=ActorStatus
         )
-    except (IndefiniteError, RayError):
+    except IndefiniteError, RayError:
         return False
     return status.state == "serving" and not place.has_open_log()
 

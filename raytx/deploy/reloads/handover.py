@@ -22,7 +22,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -41,9 +41,6 @@ RENEW_S = 1.0
 # The handover does not wait longer for a shard, which the new code may be meant to repair.
 SHARD_S_MAX = 1.0
 LOG_S_MAX = 30.0
-
-
-CheckT = TypeVar("CheckT", bound=ReleaseCheck)
 
 
 class ReloadResult(NamedTuple):
@@ -108,7 +105,7 @@ class OutgoingRun(ABC):
             "the transaction log does not answer: see `raytx status`, and try again"
         )
 
-    def _await_callbacks(self, _keep_frozen: Callable[[], None], /) -> None:  # noqa: B027 - optional
+    def _await_callbacks(self, _keep_frozen: Callable[[], None], /) -> None:
         """Wait for the `on_commit` callbacks of the old services, if they can have any."""
 
     @abstractmethod
@@ -124,7 +121,7 @@ class OutgoingRun(ABC):
         """Return the answer of the log's `freeze`, or None if the call fails."""
 
 
-class Handover(OutgoingRun, Generic[CheckT]):
+class Handover[CheckT: ReleaseCheck](OutgoingRun):
     """One attempt to replace the current run. A subclass starts, calls and kills the actors."""
 
     _is_frozen = False
@@ -155,7 +152,7 @@ class Handover(OutgoingRun, Generic[CheckT]):
         checker.latest_obstacles()
         return definitions
 
-    def _freeze(self, checker: CheckT, pauses: "_MigrationPauses") -> None:
+    def _freeze(self, checker: CheckT, pauses: _MigrationPauses) -> None:
         """Stop the old run at a moment when the new code fits all of its transactions.
 
         While transactions are in the way, only the new submits of their flows are
@@ -185,7 +182,7 @@ class Handover(OutgoingRun, Generic[CheckT]):
             self._old_shards.freeze(held)
             refuse(checker.wait_out(found, until_s, lambda: self._old_shards.renew(held)))  # noqa: B023 - called at once
 
-    def _keep_frozen(self, pauses: "_MigrationPauses") -> None:
+    def _keep_frozen(self, pauses: _MigrationPauses) -> None:
         self._go_on()
         self._old_shards.renew(None)
         pauses.renew(None)
@@ -197,7 +194,7 @@ class Handover(OutgoingRun, Generic[CheckT]):
             self._old_shards.renew(None)
             self._freeze_log(LEASE_MS)
 
-    def _await(self, pauses: "_MigrationPauses", waiting: Collection[str]) -> None:
+    def _await(self, pauses: _MigrationPauses, waiting: Collection[str]) -> None:
         self._go_on()
         pauses.renew(waiting)
 

@@ -13,7 +13,7 @@ import socket
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cache, cached_property, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import ray
@@ -58,7 +58,6 @@ _RESOURCE_SHARE = 0.001
 # Request some memory, because Ray ignores the strategy and picks a random node for an actor that
 # requests no resources.
 _SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
-_T = TypeVar("_T")
 # Receives the names of the actors that are still awaited, after each poll.
 Polled = Callable[[Collection[str]], None]
 # An entry of `ray.nodes()`.
@@ -81,7 +80,7 @@ def node_of(namespace: str, name: str) -> str:
         call = find_actor(namespace, name).__ray_call__
         asked = call.remote(lambda _: ray.get_runtime_context().get_node_id())
         return str(ray.get(asked, timeout=STATUS_S))
-    except (IndefiniteError, RayError):
+    except IndefiniteError, RayError:
         return ""
 
 
@@ -102,9 +101,9 @@ def node_problems(
     }
 
 
-def run_on_nodes(
-    work: Callable[[], _T], nodes: list[Node], timeout_s: float, **options: Any
-) -> dict[str, _T | RayError]:
+def run_on_nodes[T](
+    work: Callable[[], T], nodes: list[Node], timeout_s: float, **options: Any
+) -> dict[str, T | RayError]:
     """Call a function on several nodes concurrently; return the results or errors by node id."""
     task = ray.remote(lambda: work())  # noqa: PLW0108 - Ray takes only plain functions
     asked = {
@@ -117,7 +116,7 @@ def run_on_nodes(
         for node in nodes
     }
     end_s = time.monotonic() + stretched(timeout_s)
-    found = dict[str, _T | RayError]()
+    found = dict[str, T | RayError]()
     for node, answer in asked.items():
         try:
             found[node] = ray.get(answer, timeout=max(end_s - time.monotonic(), 0))

@@ -1,6 +1,6 @@
 """Knows which asyncio task has started which, and whether one is waiting for another."""
 
-# ruff: noqa: SLF001 - asyncio has public names for these only from Python 3.14 on
+# ruff: noqa: SLF001 - asyncio's call graph has no public names for a task's waiter and callbacks
 
 import asyncio
 import traceback

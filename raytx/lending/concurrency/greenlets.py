@@ -4,24 +4,22 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def await_only(awaitable: Awaitable[T]) -> T:
+def await_only[T](awaitable: Awaitable[T]) -> T:
     from sqlalchemy import util  # noqa: PLC0415
 
     return util.await_only(awaitable)
 
 
-async def greenlet_spawn(function: Callable[..., T], /, *values: Any, **options: Any) -> T:
+async def greenlet_spawn[T](function: Callable[..., T], /, *values: Any, **options: Any) -> T:
     from sqlalchemy import util  # noqa: PLC0415
 
     return await util.greenlet_spawn(function, *values, **options)
 
 
-def call_on(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> T:
+def call_on[T](loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> T:
     """Call a function that may use `await_only`, in a copy of the current context."""
     if is_on(loop):
         return function()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, partial, wraps
 from itertools import count
 from pkgutil import resolve_name
@@ -74,7 +74,7 @@ class CursorProxy(Proxy):
 
         return method
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Any:
         return iter(self._real)
 
     def __next__(self) -> Any:

@@ -36,7 +36,7 @@ _Kind = Callable[[Loan], "JoinedSessions"]
 
 _STANDS_IN: Final = "raytx_stands_in"
 # This is set only in the context of a callback.
-_CURRENT: Final[ContextVar["CallbackObjects | None"]] = ContextVar("raytx_objects", default=None)
+_CURRENT: Final[ContextVar[CallbackObjects | None]] = ContextVar("raytx_objects", default=None)
 
 
 class JoinedSessions:

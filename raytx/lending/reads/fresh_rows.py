@@ -7,7 +7,6 @@ its rows and gets a warning, because it may well tolerate stale rows.
 # ruff: noqa: S608 - the statements contain only constants and quoted literals
 
 import re
-from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any, Final
 
@@ -121,7 +120,7 @@ class _FreshCursor(CursorProxy):
             vars(self)["result"] = self._real
         return getattr(self.result if name.startswith(_OF_RESULT) else self._real, name)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Any:
         return iter(self.result)
 
     def __next__(self) -> Any:

@@ -15,7 +15,7 @@ from contextlib import closing
 from contextvars import Context
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from ...hazards.rules import Hazard
@@ -26,7 +26,6 @@ from ..savepoints.own_sql import literal
 from ..settings.session_state import only_reads
 from ..statements import Effect, calls_in, is_one_query
 
-T = TypeVar("T")
 # A schema and a name.
 _Table = tuple[str, str]
 
@@ -106,7 +105,7 @@ class OutsideRead:
     def rows(self, text: str, parameters: Any = None) -> list[list[Any]]:
         return _rows(self.connection, text, parameters)
 
-    def in_flow(self, ask: Callable[[], T]) -> T | None:
+    def in_flow[T](self, ask: Callable[[], T]) -> T | None:
         """Call a function that uses the lent connection, unless that is unusable."""
         link = self.loan.link
 
@@ -117,7 +116,7 @@ class OutsideRead:
 
         return link.call(in_turn) if link.can_call() else None
 
-    def try_on_lent(self, query: Callable[[Any], T]) -> T | None:
+    def try_on_lent[T](self, query: Callable[[Any], T]) -> T | None:
         """Within `in_flow`, run a query that may fail, and leave the transaction as it was."""
         loan = self.loan
         link = self.loan.link
@@ -175,7 +174,7 @@ class _ReadOfHandler(OutsideRead):
                 cursor.execute("ROLLBACK TO raytx_check")
                 cursor.execute("RELEASE raytx_check")
 
-    def try_on_lent(self, query: Callable[[Any], T]) -> T | None:
+    def try_on_lent[T](self, query: Callable[[Any], T]) -> T | None:
         def without_waiting(connection: Any) -> T:
             # The other connection may hold the lock itself.
             self.loan.link.rows(f"SET LOCAL lock_timeout = {_LOCK_MS_MAX}")
@@ -189,7 +188,7 @@ class _ReadBesideHandler(_ReadOfHandler):
 
     has_same_rows = None
 
-    def in_flow(self, ask: Callable[[], T]) -> T | None:
+    def in_flow[T](self, ask: Callable[[], T]) -> T | None:
         loan = self.loan
         answer = Future[T | None]()
         has_begun = threading.Event()

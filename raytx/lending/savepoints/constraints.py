@@ -34,7 +34,7 @@ class Deferrables(NamedTuple):
     has_immediate: bool = False
 
     @classmethod
-    def of(cls, link: Link) -> "Deferrables":
+    def of(cls, link: Link) -> Deferrables:
         return cls(*(value == "t" for value in link.rows(_KINDS)[0]))
 
     def key_checks(self, link: Link, *, is_timing_changed: bool) -> list[str]:

@@ -103,7 +103,7 @@ def _identity_of(descriptor: int) -> object:
         inode = os.fstat(descriptor).st_ino
         with _borrowed(descriptor) as sock:
             return inode, sock.getsockname()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -160,5 +160,5 @@ def _may_count_writes(amount: Decimal, others: list[Decimal | None]) -> bool:
 def _amount_of(old: Any, new: Any) -> Decimal | None:
     try:
         return Decimal(new) - Decimal(old)
-    except (InvalidOperation, TypeError):
+    except InvalidOperation, TypeError:
         return None

@@ -13,17 +13,16 @@ from contextlib import suppress
 from io import StringIO
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from raytx.lending import patches
 from raytx.orchestrator.app_code.user_code import describe_failure
 
-T = TypeVar("T")
 # The process ends itself after this long without a result, even if its parent has been killed.
 SILENCE_S_MAX = 10
 
 
-def in_fork(results: Iterable[T]) -> Iterator[T]:
+def in_fork[T](results: Iterable[T]) -> Iterator[T]:
     """Iterate in a copy of this process; raise `ChildProcessError` if that fails or hangs."""
     reader, writer = Pipe(duplex=False)
     # Python warns that the copy may wait for another thread's lock. The time limit covers that.

@@ -13,7 +13,6 @@ import sysconfig
 import time
 import traceback
 import types
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
@@ -169,13 +168,9 @@ def _reduced(value: Any, met: dict[int, Any]) -> Any:
 
 
 def _reduced_iterator(value: Any) -> Any:
-    if sys.version_info >= (3, 14):
-        # These iterators can no longer be pickled, but their repr or referents reveal their
-        # position or source.
-        return type(value), repr(value), gc.get_referents(value)
-    # Python 3.12 and 3.13 warn that pickling these iterators is deprecated.
-    with warnings.catch_warnings(action="ignore"):
-        return value.__reduce_ex__(4)
+    # These iterators cannot be pickled, but their repr or referents reveal their position or
+    # source.
+    return type(value), repr(value), gc.get_referents(value)
 
 
 @contextmanager

@@ -176,7 +176,7 @@ def _run_script(options: Mapping[str, Any], script: str, schema: Path) -> None:
     parts = [first]
     for delimiter, text in zip(rest[::2], rest[1::2], strict=True):
         parts += [text] if delimiter == ";" else text.split(delimiter)
-    arguments = driver_options(options) | {"client_flag": CLIENT.MULTI_STATEMENTS}
+    arguments: dict[str, Any] = driver_options(options) | {"client_flag": CLIENT.MULTI_STATEMENTS}
     try:
         with closing(pymysql.connect(**arguments, autocommit=True)) as db, db.cursor() as cursor:
             for part in filter(str.strip, parts):

@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import psycopg
 from psycopg.pq import TransactionStatus
@@ -40,8 +40,6 @@ from raytx.orchestrator.storage.postgres.connection import PostgresConnection, d
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.testing.databases.schema_scripts import read_script, run_script, schema_error
-
-T = TypeVar("T")
 
 # The name prefix of scratch databases and scratch schemas.
 PREFIX: Final = "raytx_test_"
@@ -231,7 +229,7 @@ class ScratchDatabase(PostgresConnection):
             self.rows("SELECT setval(?::text::regclass, ?::bigint, ?)", position)
         self.script(f"BEGIN; {IDLE_TIMEOUT}")
 
-    def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
+    def read[T](self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
         transaction = AppTransaction(self, timeouts, IDLE_TIMEOUT, mode=READ_ONLY)
         try:
             return transaction.call(query, *arguments)

@@ -262,7 +262,7 @@ class _File:
     def xRead(self, amount: int, offset: int) -> bytes:
         return bytes(self._contents()[offset : offset + amount])
 
-    def xWrite(self, data: bytes, offset: int) -> None:
+    def xWrite(self, data: Any, offset: int) -> None:
         # Handle errors inline instead of using `_io`, which is too slow for the hundreds of writes
         # in a schedule.
         try:

@@ -131,7 +131,7 @@ def migrate(
 
 
 def _output_of(
-    command: "subprocess.Popen[str]", server: GuardedServer, warn: Callable[[str], None]
+    command: subprocess.Popen[str], server: GuardedServer, warn: Callable[[str], None]
 ) -> str:
     """Wait for a command, and explain a wait for a lock, which may never end by itself."""
     blockers = set[object]()

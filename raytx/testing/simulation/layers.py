@@ -5,9 +5,7 @@ tests do not pay for them.
 """
 
 from functools import cache
-from typing import Any, Self, TypeVar, cast
-
-T = TypeVar("T", bound=type)
+from typing import Any, Self, cast
 
 _LAYERS: list[type] = []
 
@@ -20,7 +18,7 @@ class Layered:
         return cast("Self", object.__new__(_with_layers(base)))
 
 
-def layer(subclass: T) -> T:
+def layer[T: type](subclass: T) -> T:
     """Put a class between its base class and all other subclasses of that base."""
     _LAYERS.append(subclass)
     _with_layers.cache_clear()

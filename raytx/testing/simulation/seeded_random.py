@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from functools import cache
-from typing import TypeVar
 from zlib import crc32
 
-T = TypeVar("T")
 # A kind of fault, and the number of the choice among those of that kind.
 Draw = tuple[str, int]
 _RANGE = 1 << 32
@@ -68,10 +66,10 @@ class SeededRandom:
         """Return a whole number from `low` to `high`, both included."""
         return low + (self._drawn(kind) * (high - low + 1) >> 32)
 
-    def pick(self, kind: str, options: Sequence[T]) -> T:
+    def pick[T](self, kind: str, options: Sequence[T]) -> T:
         return options[self.between(kind, 0, len(options) - 1)]
 
-    def shuffled(self, kind: str, items: Sequence[T]) -> list[T]:
+    def shuffled[T](self, kind: str, items: Sequence[T]) -> list[T]:
         return sorted(items, key=lambda _: self.between(kind, 0, _RANGE))
 
     def _drawn(self, kind: str) -> int:

@@ -97,7 +97,7 @@ def read_proc(process, name):
     """Read a /proc file, or return nothing if its short-lived process has already exited."""
     try:
         return Path(f"/proc/{process.pid}/{name}").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return b""
 
 

@@ -56,7 +56,7 @@ async def fall_back(tx: Tx, trip: Trip) -> None:
         async with tx.attempt():
             await tx.step(hotel.prepare_room, trip.guest, 1, timeout=SOON)
             raise Abort("TOO_SHORT")  # noqa: TRY301 - this ends the attempt
-    except (Abort, StepError):
+    except Abort, StepError:
         await tx.sleep(timedelta(days=1))
         await tx.step(hotel.prepare_room, trip.guest, 2)
 

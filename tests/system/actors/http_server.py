@@ -54,7 +54,7 @@ class Server:
                 await writer.drain()
                 if b"connection: close" in sent:
                     return
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import sys
 import tracemalloc
 import zipfile
 
@@ -18,8 +17,8 @@ from raytx.orchestrator.values import json_documents
 ONE = {"street": "Am Bühl 3\u2028\u2029\x85 links", "name": "Žofie 😀", "amount": 1.5, "none": None}
 TWO = {"n": [1, {"m": [[]]}], "text": 'a \\ " \n end'}
 
-# Since 3.13, Python's parser points at the comma instead of the brace after it
-TRAILING_COMMA_COLUMN = 8 if sys.version_info >= (3, 13) else 10
+# Python's parser points at the comma instead of the brace after it
+TRAILING_COMMA_COLUMN = 8
 
 
 def read(data: str | bytes) -> list[object]:

@@ -9,14 +9,12 @@ import threading
 from collections.abc import Awaitable, Generator
 from functools import cache, partial
 from types import coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raytx.lending.concurrency.app_tasks import new_task
 from raytx.orchestrator.app_code import cpu_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.rpc.service_pools import ServiceExecutor
-
-T = TypeVar("T")
 
 _STARTING: Final = threading.Lock()
 _NAME: Final = "database-handlers"
@@ -27,7 +25,7 @@ def handler_loop() -> asyncio.AbstractEventLoop:
         return _loop_of(os.getpid())
 
 
-async def with_time_limit(query: Awaitable[T]) -> T:
+async def with_time_limit[T](query: Awaitable[T]) -> T:
     """Await a query. The limit of the thread that waits for it does not reach this loop."""
     seconds = cpu_limit.WAIT_S_MAX
     where = ""
@@ -43,7 +41,7 @@ async def with_time_limit(query: Awaitable[T]) -> T:
 
 
 @coroutine
-def _interruptible(steps: Generator[Any, Any, T], seconds: float) -> Generator[Any, Any, T]:
+def _interruptible[T](steps: Generator[Any, Any, T], seconds: float) -> Generator[Any, Any, T]:
     """Drive a coroutine, and limit the time between two of its waits."""
     resume = partial(steps.send, None)
     while True:

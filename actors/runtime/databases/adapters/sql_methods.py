@@ -98,7 +98,7 @@ def class_of_connection(method: Callable[..., Any]) -> type:
             kind = without_aliases(
                 resolved(parameter.annotation, inspect.unwrap(method).__globals__)
             )
-        except (NameError, TypeError, AttributeError):
+        except NameError, TypeError, AttributeError:
             # If the method is a handler, the service's own checks report the annotation.
             return object
         if isinstance(kind, type):

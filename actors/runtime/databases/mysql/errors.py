@@ -31,7 +31,7 @@ _NO_TLS = 2026
 _OF_CLIENT = range(2000, 3000)
 _NAMES: Final = {number: name for name, number in vars(ER).items() if isinstance(number, int)}
 _LEFT_OUT: Final = "its text is left out, since it may quote a value"
-_KIND_OF: Final[dict[int, type["MysqlError"]]] = {}
+_KIND_OF: Final[dict[int, type[MysqlError]]] = {}
 
 
 class MysqlError(Exception):

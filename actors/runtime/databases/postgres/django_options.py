@@ -36,7 +36,7 @@ def leave_out_denied(of_alias: str | None, db: psycopg.Connection[Any]) -> list[
     for name, value in settings_for_step(of_alias, db).items():
         try:
             db.execute("SELECT set_config(%s, %s, true)", [name, value], prepare=False)
-        except (psycopg.ProgrammingError, psycopg.DataError):
+        except psycopg.ProgrammingError, psycopg.DataError:
             denied.append(name)
     return denied
 

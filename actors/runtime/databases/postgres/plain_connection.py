@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from psycopg.sql import Identifier
@@ -16,8 +16,6 @@ from raytx.lending.savepoints.app_savepoints import Borrower
 from raytx.lending.savepoints.own_sql import MUST_NOT_END
 from raytx.lending.statements import Effect
 from raytx.orchestrator.storage.postgres.app_transaction import guarded
-
-T = TypeVar("T")
 
 
 class PlainConnection:
@@ -30,7 +28,7 @@ class PlainConnection:
         self._is_idle = True
         self._blocks = 0
 
-    def lend(self, handler: Callable[[Any], T]) -> T:
+    def lend[T](self, handler: Callable[[Any], T]) -> T:
         self._loan.plain = self._loan.add_db(Borrower())
         with guarded(self._driver) as driver:
             vars(driver).update(
@@ -47,7 +45,7 @@ class PlainConnection:
             )
             return handler(driver)
 
-    def send(self, method: Callable[..., T], /, *values: Any, **options: Any) -> T:
+    def send[T](self, method: Callable[..., T], /, *values: Any, **options: Any) -> T:
         loan = self._loan
         with loan.link.turn():
             if loan.is_sending:

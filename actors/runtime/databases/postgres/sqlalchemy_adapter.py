@@ -146,7 +146,7 @@ class StepSessions(JoinedSessions):
         db.commit()
         load_objects(result)
 
-    def _close_bound(self, weak: "ref[Session]") -> None:
+    def _close_bound(self, weak: ref[Session]) -> None:
         """Report discarded writes, because the code may expect `db` to commit them."""
         if (session := weak()) is None:
             return

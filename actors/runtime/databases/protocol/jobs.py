@@ -216,7 +216,7 @@ class Begin(Wire, frozen=True, tag=True):
     only_connects: bool = False
     turn: LineTurn | None = None
 
-    def then(self, result: object) -> "Run | None":
+    def then(self, result: object) -> Run | None:
         """Return the job of the first step, unless the core must see this result first."""
         is_usual = (
             isinstance(result, BeginResult) and not result.receipt and result.top >= self.mark
@@ -233,7 +233,7 @@ class BeginResult(NamedTuple):
     answer: Answer | None = None
     failure: Failure | None = None
 
-    def with_result(self, ran: Answer | Failure) -> "BeginResult":
+    def with_result(self, ran: Answer | Failure) -> BeginResult:
         return self._replace(failure=ran) if isinstance(ran, Failure) else self._replace(answer=ran)
 
 
@@ -352,7 +352,7 @@ class Surveyed(NamedTuple):
     tickets: list[int]
     top: int
     votes_max: int
-    waits: "Waits | None" = None
+    waits: Waits | None = None
     # Whether the service may cancel the statements that its steps cause.
     may_interrupt: bool = True
     # The lanes of a real service add the result of `FindRoom`.

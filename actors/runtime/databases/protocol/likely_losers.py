@@ -75,7 +75,7 @@ def _values_in(request: bytes) -> set[object]:
     """Return a request's possible ids, each with its field. The items of a list share a field."""
     try:
         plain = decode_plain(request)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return set()
     return {
         (*path[:1], *(name for name in path[1:] if isinstance(name, str)), value)

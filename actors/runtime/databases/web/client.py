@@ -87,7 +87,7 @@ class Web(httpx2.Client):
     """
 
     SLASH: Final = _Mark.SLASH
-    MissingFieldError: TypeAlias = MissingFieldError
+    MissingFieldError: TypeAlias = MissingFieldError  # noqa: UP040 - `except` needs the class
 
     def __init__(
         self, base_url: str, exchange: Exchange, *, redirects_succeed: bool = False
@@ -199,9 +199,9 @@ class Web(httpx2.Client):
         try:
             responses = self._exchange([self._packed(*pair) for pair in enumerate(requests)])
         except MissingFieldError as error:
-            error.responses = list(map(_unpacked, error.received, requests))
+            error.responses = list(map(_unpacked, error.received, requests, strict=False))
             raise
-        return list(map(_unpacked, responses, requests))
+        return list(map(_unpacked, responses, requests, strict=False))
 
     def _packed(self, position: int, request: httpx2.Request) -> WebRequest:
         url = request.url

@@ -182,7 +182,7 @@ class WebReply(msgspec.Struct, frozen=True):
     effects: list[WebEffect] = []
 
 
-Replies = Generator[WebReply, None, None]
+Replies = Generator[WebReply]
 
 
 class EndpointError(Exception):

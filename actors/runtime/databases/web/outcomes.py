@@ -54,7 +54,7 @@ class Mistake(NamedTuple):
     remedy: str = ""
 
     @classmethod
-    def reported(cls, text: str) -> "Mistake":
+    def reported(cls, text: str) -> Mistake:
         """Pass on the middleware's own words, which include any remedy."""
         return cls(clipped(redact(text)))
 

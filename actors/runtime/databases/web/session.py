@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from http.cookiejar import Cookie
-from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 import httpx2
 import msgspec
@@ -72,8 +72,6 @@ from raytx.orchestrator.telemetry.tracer import current_traceparent
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command
 from raytx.orchestrator.wire.receipt_names import OrderName
-
-T = TypeVar("T")
 
 # A claim must fit a JavaScript number.
 CLAIM_BITS: Final = 52
@@ -168,7 +166,7 @@ class WebSession(LaneSession):
         self._began = BeginResult(*self.connection.look_up(identity))
         return self._began
 
-    def read(self, _timeouts: Timeouts, _query: Callable[..., T], *_arguments: Any) -> NoReturn:
+    def read[T](self, _timeouts: Timeouts, _query: Callable[..., T], *_arguments: Any) -> NoReturn:
         raise TypeError("a WebService has no queries")
 
     def enter_step(self, run: Run) -> None:
@@ -178,7 +176,7 @@ class WebSession(LaneSession):
         self._unused = ""
         self._hazards.enter_step()
 
-    def call(self, handler: Callable[[Any], T]) -> T | Refused:
+    def call[T](self, handler: Callable[[Any], T]) -> T | Refused:
         endpoint = self._endpoint = self._endpoint or self._service.endpoint()
         accepts = self._service.redirects_mean_success
         try:

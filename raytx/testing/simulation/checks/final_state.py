@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel
 
@@ -17,9 +17,6 @@ from raytx.testing.simulation.stores.database_model import ReadableDatabase
 
 if TYPE_CHECKING:
     from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-
-T = TypeVar("T")
-InputT = TypeVar("InputT", bound=BaseModel)
 
 
 class AbsentServiceError(DefiniteError):
@@ -36,7 +33,7 @@ class FinalState:
     def database(self, service: str) -> Any: ...
 
     @overload
-    def database(self, service: str, kind: type[T]) -> T: ...
+    def database[T](self, service: str, kind: type[T]) -> T: ...
 
     def database(self, service: str, kind: type | None = None) -> Any:
         """Return a read-only connection to the scratch database of a `DatabaseService`.
@@ -97,7 +94,7 @@ class FinalState:
         return total
 
     @overload
-    def committed(self, flow: Flow[InputT, Any]) -> list[InputT]: ...
+    def committed[InputT: BaseModel](self, flow: Flow[InputT, Any]) -> list[InputT]: ...
 
     @overload
     def committed(self, flow: Definition | str) -> list[Any]: ...

@@ -48,10 +48,11 @@ class MysqlControl:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         self._options = options
-        self._arguments = driver_options(options) | {"autocommit": True}
+        self._arguments: dict[str, Any] = driver_options(options) | {"autocommit": True}
         # Without decoders, every value is text or bytes, and so is written back unchanged.
         own = {"conv": encoders, "binary_prefix": True, "charset": "utf8mb4", "collation": None}
-        self._db: Any = pymysql.connect(**self._arguments | own)
+        arguments: dict[str, Any] = self._arguments | own
+        self._db: Any = pymysql.connect(**arguments)
         self.run([_SETTINGS, _MODE])
         self._reader: Any = None
         self._latest: dict[str, _SavedTable] = {}

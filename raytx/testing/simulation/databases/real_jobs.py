@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from threading import RLock
 from time import monotonic
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raytx.orchestrator.app_code.user_code import Tracebacks, add_tracebacks, tracebacks_collected
 from raytx.orchestrator.errors import OutsideCall
@@ -26,9 +26,8 @@ from raytx.testing.simulation.databases.real_databases import RealDatabases, Sur
 from raytx.testing.simulation.search import Worker, worker_pool
 from raytx.testing.simulation.workload import Workload
 
-T = TypeVar("T")
 # Both of these are sent to the workers, so they must be picklable.
-Work = Callable[[Workload, RealDatabases], T]
+type Work[T] = Callable[[Workload, RealDatabases], T]
 Opening = Callable[[], AbstractContextManager[RealDatabases]]
 # While this process waits for a worker, it looks for a Ctrl-C this often.
 _LOOK_EVERY_S: Final = 0.1
@@ -45,7 +44,7 @@ class _Done(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Job(Generic[T]):
+class Job[T]:
     """Some runs of one flow. `ahead` is set once they have begun ahead of their turn."""
 
     flow: str
@@ -92,7 +91,7 @@ class RealJobs:
                 with self._lock:
                     self._waiting.clear()
 
-    def submit(self, work: Iterable[tuple[str, Work[T]]]) -> list[Job[T]]:
+    def submit[T](self, work: Iterable[tuple[str, Work[T]]]) -> list[Job[T]]:
         """Queue jobs, each after the name of its flow. They come before all that are waiting."""
         jobs = [Job(flow, one, deadline_s()) for flow, one in work]
         with self._lock:
@@ -100,7 +99,7 @@ class RealJobs:
             self._dispatch()
         return jobs
 
-    def results(
+    def results[T](
         self, jobs: Sequence[Job[T]], is_last: Callable[[T], bool] = lambda _value: False
     ) -> Iterator[T]:
         """Yield the jobs' values in order, up to the first for which `is_last` is true."""
@@ -118,7 +117,7 @@ class RealJobs:
         """Say how the scratch databases differ from real ones, in the runs so far."""
         return list(dict.fromkeys(self.real().notes_on_databases()) | self._notes)
 
-    def _take(self, job: Job[T], later: Sequence[Job[T]], is_last: Callable[[T], bool]) -> T:
+    def _take[T](self, job: Job[T], later: Sequence[Job[T]], is_last: Callable[[T], bool]) -> T:
         if not self._claim(job) and job.ahead is not None:
             self._work_until_done(job.ahead, later, is_last)
         checkpoint()
@@ -131,7 +130,7 @@ class RealJobs:
         value: T = done.value
         return value
 
-    def _work_until_done(
+    def _work_until_done[T](
         self, awaited: Future[_Done], later: Sequence[Job[T]], is_last: Callable[[T], bool]
     ) -> None:
         def end_if_needless(progress: str) -> None:

@@ -10,13 +10,11 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import ceil
-from typing import Any, NoReturn, Protocol, TypeVar, TypeVarTuple
+from typing import Any, NoReturn, Protocol
 
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process, outside_call
 from raytx.orchestrator.application.app_loop import as_running
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 # One event leads to this many callbacks only if they schedule each other without end.
 CALLBACKS_MAX = 1_000_000
 
@@ -115,7 +113,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     def time(self) -> float:
         return self.process.now_ms / 1_000
 
-    def call_soon(
+    def call_soon[*Ts](
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
         """Queue a function behind the ready callbacks. Call this only from within `run`."""
@@ -126,7 +124,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
     # The simulation has only one thread.
     call_soon_threadsafe = call_soon
 
-    def call_later(
+    def call_later[*Ts](
         self,
         delay: float,
         callback: Callable[[*Ts], object],
@@ -140,7 +138,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self.process.after(delay_ms, partial(self._run, handle))
         return handle
 
-    def call_at(
+    def call_at[*Ts](
         self,
         when: float,
         callback: Callable[[*Ts], object],
@@ -164,16 +162,16 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         tasks = self.tasks
         self.tasks = set()
         for task in tasks:
-            if not task.done():
+            if not task.done() and (coroutine := task.get_coro()):
                 # The app's code may raise anything in a `finally`.
                 with suppress(Exception):
-                    task.get_coro().close()
+                    coroutine.close()
         self._ready.clear()
 
     def set_exception_handler(self, handler: Any) -> None:
         """Ignore the handler, because the cluster reports every callback error as a violation."""
 
-    def run_in_executor(
+    def run_in_executor[*Ts, T](
         self, executor: Any, func: Callable[[*Ts], T], *args: *Ts
     ) -> asyncio.Future[T]:
         """Call a function at once, since simulated processes have no threads."""

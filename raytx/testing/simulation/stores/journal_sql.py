@@ -46,7 +46,7 @@ class JournalSql(SqliteSql, StoreSnapshot):
 
     def renew(self) -> None:
         entries = self._journal.entries
-        if sum(map(is_, self._applied, entries)) < len(self._applied):
+        if sum(map(is_, self._applied, entries, strict=False)) < len(self._applied):
             # The journal has lost entries that the tables have.
             self.connection.close()
             self._create()

@@ -152,7 +152,7 @@ class Stores(ABC):
         """Return all records as they were written, even if they were purged or erased since."""
         return self.read_records()
 
-    def inherit_log(self, records: list[StoredRecord]) -> None:  # noqa: B027 - a journal has them
+    def inherit_log(self, records: list[StoredRecord]) -> None:
         """Take over the `whole_log` of the stores from which these were copied."""
 
     def has_written(self, name: str) -> bool:  # noqa: ARG002 - only a journal shows it
@@ -163,10 +163,10 @@ class Stores(ABC):
         """Yield any corruption of the stores themselves."""
         return iter(())
 
-    def died(self, role: str) -> None:  # noqa: B027 - a server keeps what was committed
+    def died(self, role: str) -> None:
         """Handle the death of a process, possibly with a loss of power."""
 
-    def crash_server(self) -> None:  # noqa: B027 - files have no server
+    def crash_server(self) -> None:
         """Lose unsynced commits of every store, without ending the processes that own them."""
 
     def lacks_synced_row(self, name: str, transaction: str, step: str) -> bool:  # noqa: ARG002 - only a journal shows it

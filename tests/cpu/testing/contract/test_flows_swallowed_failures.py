@@ -31,7 +31,7 @@ async def at_a_provider(tx: Tx, order: Order) -> None:
 async def with_a_fallback(tx: Tx, order: Order) -> None:
     try:
         await tx.step(hall.transact_book, order)
-    except (KeyError, EVERYTHING):
+    except KeyError, EVERYTHING:
         await tx.step(hall.transact_sell, order)
 
 

@@ -138,7 +138,6 @@ def test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit,
             limit.call(SECONDS, work)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="threads cannot switch there on Python 3.11")
 def test_a_recursion_is_stopped_although_its_first_interruption_had_no_frames(limit, monkeypatch):
     def call_and_lose_turn(function, own=limit._call_soon) -> None:
         own(function)

@@ -1,6 +1,5 @@
 """Handlers and flows may be annotated with `type` aliases, and with names that Python defers."""
 
-import sys
 from typing import Annotated, Generic, TypeVar
 
 import pytest
@@ -80,9 +79,7 @@ flow = Flow(name="send", input=Item, run=run, services=[mail])
 
 def define(**annotations):
     names = {"Item": Item, "__name__": __name__}
-    # Since Python 3.14, annotations are deferred without this import
-    future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations"
-    exec(future + DEFERRED.format(**annotations), names)
+    exec(DEFERRED.format(**annotations), names)
     return names
 
 

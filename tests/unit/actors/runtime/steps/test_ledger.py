@@ -201,6 +201,6 @@ def test_commits_and_rollbacks_go_first_but_never_overtake_their_own_prepare(occ
         command(C, transaction=other),
         command(F, transaction=other, step="send"),
     ]
-    ordered = finish_first(map(Carried, arrived, "abcd"))
+    ordered = finish_first(map(Carried, arrived, "abcd", strict=False))
     assert [item.name for item in ordered] == ["c", "a", "b", "d"]
     occurred("new_work_competes")

@@ -142,7 +142,7 @@ def test_after_another_disk_error_the_database_is_copied_again(operation: str) -
         disk.fail(operation, errno.EIO, after=number)  # type: ignore[arg-type]
         try:
             database = opened(disk)
-        except (OSError, sqlite3.Error):
+        except OSError, sqlite3.Error:
             failures += 1
             disk.process_kill(PATH)
             database = opened(disk)
