@@ -40,7 +40,7 @@ class CallNote(NamedTuple):
 
 def note_of_call(command: Command, kind: Kind, wall_ms: int, *, has_left: bool) -> CallNote:
     """Make a note that is newer than all that the command knows, even if the clocks differ."""
-    at_ms = max(wall_ms, command.looked_up_ms, command.notes_since_ms)
+    at_ms = max(wall_ms, command.call.looked_up_ms, command.call.notes_since_ms)
     return CallNote(int(kind), at_ms if has_left else 0, at_ms)
 
 
@@ -49,15 +49,15 @@ def first_call_ms(command: Command, asked_ms: int, note: CallNote | None) -> int
 
     `asked_ms` is when the ledger noted an earlier call of this prepare, or 0.
     """
-    if note is not None and note.noted_ms >= command.notes_since_ms:
+    if note is not None and note.noted_ms >= command.call.notes_since_ms:
         first_ms = note.called_ms
-    elif 0 < command.decided_ms < command.notes_since_ms and not asked_ms:
-        first_ms = command.decided_ms
+    elif 0 < command.call.decided_ms < command.call.notes_since_ms and not asked_ms:
+        first_ms = command.call.decided_ms
     else:
         first_ms = asked_ms
-    if command.lost_call_ms:
-        return min(command.lost_call_ms, first_ms or command.lost_call_ms)
-    return first_ms if first_ms >= command.looked_up_ms else 0
+    if command.call.lost_call_ms:
+        return min(command.call.lost_call_ms, first_ms or command.call.lost_call_ms)
+    return first_ms if first_ms >= command.call.looked_up_ms else 0
 
 
 def current_attempt(acts: Iterable[Act], step: str = "") -> int:

@@ -1,7 +1,6 @@
 """When a service refuses a failed step for good, and when it has the step or its flow run again.
 
 Only the service knows how the step has failed, so it applies these rules to the shard's command.
-There, `has_no_caller` also covers a submitted flow that a timer has woken after its deadline.
 """
 
 from typing import Final, NamedTuple
@@ -60,12 +59,12 @@ def refuses_web_misfit(command: Command, code: str) -> bool:
 
 def fails_after_expiry(command: Command, *, is_repeated: bool) -> bool:
     """A web app has ended a slow flow's transaction. A flow that is slow twice usually stays so."""
-    return is_repeated and not (command.may_park or command.has_no_caller)
+    return is_repeated and not (command.may_park or command.is_background)
 
 
 def repeats_after_lock_timeout(command: Command) -> bool:
     """Whether only the step runs again, because a rerun of its flow might replace a call."""
-    return command.has_called and command.operation != SEAL
+    return command.sql.has_called and command.operation != SEAL
 
 
 def reruns_at_once(lost_runs: int) -> bool:
@@ -99,12 +98,12 @@ def is_starved(lost: Losses) -> bool:
 
 def fails_when_starved(command: Command) -> bool:
     """A caller prefers a quick answer. Any other work goes on, and so does an undo."""
-    return command.kind is Kind.PREPARE and not (command.may_park or command.has_no_caller)
+    return command.kind is Kind.PREPARE and not (command.may_park or command.is_background)
 
 
 def may_give_up_connection(command: Command) -> bool:
     """Whether a waiting step may make room for other flows, although its own must then rerun."""
-    return not command.has_called
+    return not command.sql.has_called
 
 
 def stores_misfit(command: Command, code: str) -> bool:

@@ -32,13 +32,13 @@ class Sequel(Enum):
     TRY_AGAIN = auto()
 
 
-def after_do(end: OutcomeMessage, terms: ChildTerms, *, has_no_caller: bool) -> Sequel:
+def after_do(end: OutcomeMessage, terms: ChildTerms) -> Sequel:
     """A `do` has aborted or was refused. An `undo` needs no rule: it is always tried again."""
     if is_refusal(end):
         return Sequel.FAIL_STEP
     if end.code == ErrorCode.HELD:
         # Only a caller prefers a refusal to a wait for another flow's hold.
-        return Sequel.TRY_AGAIN if has_no_caller else Sequel.FAIL_STEP
+        return Sequel.TRY_AGAIN if terms.has_no_caller else Sequel.FAIL_STEP
     # A try without a count has not begun, or was stored by release 0.7.0, without labels.
     if end.keys is None or end.abort_reason == Reason.ENDED_TRY:
         return Sequel.TRY_AGAIN

@@ -18,7 +18,7 @@ BARRIER_TAG: Final = "step"
 
 
 class OrderName(NamedTuple):
-    """An order, as the `identity` of a command to a `DatabaseService` describes it.
+    """An order, as `SqlTerms.order` describes it to a `DatabaseService`.
 
     Attributes:
         name: the identity of the order's receipt.

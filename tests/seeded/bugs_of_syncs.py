@@ -63,8 +63,8 @@ SYNCS: Final = (
         (
             Edit(
                 f"{_UNSYNCED}:may_skip_sync",
-                "command.may_skip_sync",
-                "(command.may_skip_sync or command.kind is Kind.PREPARE)",
+                "command.locks.may_skip_sync",
+                "(command.locks.may_skip_sync or command.kind is Kind.PREPARE)",
             ),
             Edit(_RUN, " or batch.stored_locks.keys() - batch.changed.keys()", ""),
             Edit(_RUN, "bool(batch.changed)", "bool(batch.changed or batch.stored_locks)"),

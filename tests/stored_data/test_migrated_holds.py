@@ -41,7 +41,7 @@ def skip_the_deploy_check(monkeypatch) -> None:
 @pytest.mark.parametrize("is_converted", [True, False])
 def test_held_values_commit_in_the_new_form(data, monkeypatch, is_converted) -> None:
     def is_lost(command) -> bool:
-        return not is_converted and command.held
+        return not is_converted and command.locks.held
 
     with theatre.losing(monkeypatch, is_lost), start(data) as client:
         run(client, "restock", teas=10)

@@ -9,6 +9,7 @@ from decimal import Decimal
 import pytest
 from msgspec.structs import replace
 
+from command_terms import changed
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
 from raytx.actors.runtime.batches.batch import BatchRunner
@@ -216,7 +217,7 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
         # Without the vote of `rooms`, the transaction stays undecided.
         lost = ("pay", Kind.COMMIT) if is_decided else ("take", Kind.PREPARE)
         kept = [one for one in works if (one.command.step, one.command.kind) != lost]
-        kept = [replace(one, command=replace(one.command, caution=caution)) for one in kept]
+        kept = [replace(one, command=changed(one.command, caution=caution)) for one in kept]
         outcomes = run(self, kept, *arguments, **options)
         paid.extend(one for one in kept if one.command.step == "pay")
         return outcomes

@@ -7,8 +7,8 @@ from contextlib import closing, suppress
 
 import psycopg
 import pytest
-from msgspec.structs import replace
 
+from command_terms import changed
 from databases.banks import ONCE, sql, transfer
 from polling import WAIT_S, until
 from raytx import Abort, RetryPolicy, StepError
@@ -186,7 +186,7 @@ def test_a_successor_leaves_the_vote_of_its_predecessor_alone(rig):
         with closing(DatabaseLane(shared)) as lane:
             lane.do(jobs.Survey())
             lane.do(jobs.Begin(ticket, "order"))
-            results.append(lane.do(jobs.Run(replace(step, identity="order"))))
+            results.append(lane.do(jobs.Run(changed(step, order="order"))))
             if ticket == 1:
                 assert lane.do(jobs.Seal(jobs.Receipt("order", *vote, 1, b"steps"), None)) is None
             lane.do(jobs.Finish(vote.transaction))

@@ -78,7 +78,7 @@ def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
         if command.kind is _PREPARE or _is_release(command):
             continue
         finishing += 1
-        if finishing > UNSYNCED_MESSAGES_MAX or not command.may_skip_sync:
+        if finishing > UNSYNCED_MESSAGES_MAX or not command.locks.may_skip_sync:
             return False
         if command.kind is _ROLLBACK and _frees_successors(command, locks):
             return False
@@ -95,7 +95,7 @@ def asks_for_few_votes(commands: Collection[Command]) -> bool:
 def expects_sync(commands: Iterable[Command]) -> bool:
     """Forecast from its messages alone whether a serializable service's batch will sync."""
     return any(
-        command.stores_vote if command.kind is _PREPARE else not command.may_skip_sync
+        command.stores_vote if command.kind is _PREPARE else not command.locks.may_skip_sync
         for command in commands
     )
 

@@ -44,10 +44,10 @@ class StoredHolds:
         """
         transaction = command.transaction
         entry = self._locks.entries.get(transaction)
-        if entry is None or entry.execution != command.held or not entry.placed:
+        if entry is None or entry.execution != command.locks.held or not entry.placed:
             return False
         read = partial(self._locks.value_before, entry)
-        hold = hold_of(entry.current_rows(), command.unsettled, read, now_ms)
+        hold = hold_of(entry.current_rows(), command.locks.unsettled, read, now_ms)
         self._replace(transaction, split(hold))
         self._locks.drop(entry)
         self._locks.add_hold(hold)
@@ -56,7 +56,7 @@ class StoredHolds:
     def resume(self, command: Command, now_ms: int) -> LockRow | None:
         """Return the row of a resume, or None if the hold that it names is missing."""
         hold = self._row_of(command.transaction)
-        if hold is None or hold.execution != command.held:
+        if hold is None or hold.execution != command.locks.held:
             return None
         row = ledger.prepared(command, NO_FIELDS, now_ms)
         return LockRow(row, command.execution, command.position, {}, {}, earlier=hold.earlier)

@@ -43,6 +43,7 @@ from raytx.orchestrator.wire.messages import (
     CommandBatch,
     Inquiry,
     Kind,
+    LockTerms,
     Position,
     first_execution,
 )
@@ -261,6 +262,5 @@ def _decisions(
             epoch=inquiry.epoch,
             operation="",
             execution=execution,
-            held=held.execution,
-            unsettled=held.unsettled,
+            locks=LockTerms(held=held.execution, unsettled=held.unsettled),
         )

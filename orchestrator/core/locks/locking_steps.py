@@ -40,6 +40,7 @@ from raytx.orchestrator.wire.messages import (
     Command,
     Inquiry,
     Kind,
+    LockTerms,
     LockWait,
     first_execution,
     seal_name,
@@ -262,9 +263,10 @@ class Executions:
         effects = self._call.effects
         for progress in ended.sent:
             step = progress.step
-            command = release_command(txn.id, step.name, txn.epoch, ended.number, txn.holds.part)
+            held = txn.holds.part
+            command = release_command(txn.id, step.name, txn.epoch, ended.number, held, heir=heir)
             effects.urgent.add(step.service)
-            effects.commands[step.service].append(replace(command, heir=heir) if heir else command)
+            effects.commands[step.service].append(command)
 
     def release_idle(self, txn: Transaction) -> None:
         """Release a parked transaction's locks."""
@@ -340,7 +342,9 @@ class Executions:
         txn.driver.reset_locking_step(txn, progress)
 
 
-def release_command(transaction: str, step: str, epoch: int, execution: int, held: Part) -> Command:
+def release_command(
+    transaction: str, step: str, epoch: int, execution: int, held: Part, *, heir: str = ""
+) -> Command:
     """Return the rollback that drops an execution's entry or, if it is `held`, makes it a hold."""
     return Command(
         transaction,
@@ -350,8 +354,7 @@ def release_command(transaction: str, step: str, epoch: int, execution: int, hel
         epoch=epoch,
         operation="",
         execution=execution,
-        held=held.execution,
-        unsettled=held.unsettled,
+        locks=LockTerms(held=held.execution, unsettled=held.unsettled, heir=heir),
     )
 
 

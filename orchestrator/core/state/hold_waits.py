@@ -161,14 +161,14 @@ class HoldState(msgspec.Struct, eq=False):
 
     def added_to(self, command: Command, execution: Execution | None, service: str) -> Command:
         """Add the fields of a transaction that has holds, or has met those of another flow."""
+        terms = command.locks
         if self.is_holding:
-            command = replace(command, held=self.part.execution, unsettled=self.part.unsettled)
-        if not self.waits:
-            return command
-        if execution is not None and command.kind is Kind.PREPARE:
-            return replace(command, ticket=execution.tickets.get(service, 0))
-        lost = self.lost_deadlock if command.execution else None
-        return replace(command, heir=lost.heir.transaction) if lost and lost.heir else command
+            terms = replace(terms, held=self.part.execution, unsettled=self.part.unsettled)
+        if self.waits and execution is not None and command.kind is Kind.PREPARE:
+            command = replace(command, ticket=execution.tickets.get(service, 0))
+        elif command.execution and (lost := self.lost_deadlock) and lost.heir:
+            terms = replace(terms, heir=lost.heir.transaction)
+        return replace(command, locks=terms)
 
     @property
     def keeps_locks_for_heir(self) -> bool:

@@ -31,6 +31,7 @@ from raytx.orchestrator.wire.messages import (
     Command,
     CommandBatch,
     Kind,
+    LockTerms,
     Reply,
     ReplyBatch,
     Status,
@@ -380,7 +381,7 @@ class ContractHarness:
             request=request,
             execution=execution if self.locks else 0,
             # The votes are stored, so that they survive `reopen`.
-            caution=Caution.ALONE if self.locks else Caution.NONE,
+            locks=LockTerms(Caution.ALONE if self.locks else Caution.NONE),
             position=self._position_of(message) if self.locks else 0,
         )
 

@@ -9,7 +9,7 @@ from raytx.actors.runtime.handler_state.state import encode_quantity
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.steps.locks import Entry, LockTable, net_of
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.wire.messages import Command, Kind, LockWait, Reply, Status
+from raytx.orchestrator.wire.messages import Command, Kind, LockTerms, LockWait, Reply, Status
 from simulation.engine.observers.needless_waits import NeedlessWait, WaitCheck
 from simulation.planted import is_found
 
@@ -54,7 +54,14 @@ def _ten(_key: str) -> bytes:
 
 def _take(check: WaitCheck, txn: str, amount: int, status: Status, held: int = 0) -> None:
     command = Command(
-        txn, "take", Kind.PREPARE, attempt=1, epoch=1, operation="take", execution=2, held=held
+        txn,
+        "take",
+        Kind.PREPARE,
+        attempt=1,
+        epoch=1,
+        operation="take",
+        execution=2,
+        locks=LockTerms(held=held),
     )
     check.arrived(command)
     check.footprint(txn).asks.add(("tea", amount, 0))
@@ -91,7 +98,14 @@ def test_a_hold_ends_only_the_locks_of_its_own_execution(held, why):
     _take(check, "first", 4, Status.YES)
     _take(check, "second", 7, Status.WORKING)
     late = Command(
-        "first", "take", Kind.ROLLBACK, attempt=0, epoch=1, operation="", execution=1, held=held
+        "first",
+        "take",
+        Kind.ROLLBACK,
+        attempt=0,
+        epoch=1,
+        operation="",
+        execution=1,
+        locks=LockTerms(held=held),
     )
     check.replied(
         Work(late, ""), Reply("first", "take", Kind.ROLLBACK, attempt=0, status=Status.ACK)

@@ -158,7 +158,7 @@ class SimulatedWebDatabase(SimulatedDatabase):
         if (old := execution.began.receipt) and old.identity in receipts:
             name = f"(expired) {old.transaction}"
             receipts[name] = receipts.pop(old.identity)._replace(identity=name)
-        name = OrderName.decode(command.identity).name
+        name = OrderName.decode(command.sql.order).name
         number = execution.began.top + 1
         return Receipt(
             name, command.transaction, command.execution, max(run.number, number), steps=b""

@@ -3,9 +3,9 @@
 from unittest.mock import patch
 
 import pytest
-from msgspec.structs import replace
 
-from raytx.orchestrator.core.commit import delivery
+from command_terms import changed
+from raytx.orchestrator.core.commit import commands
 from raytx.orchestrator.core.policy import calls, parking
 from raytx.orchestrator.core.policy.verdicts import RuleName, StopReplacing
 from raytx.orchestrator.core.recovery import lost_flows
@@ -14,9 +14,9 @@ from simulation import invoices, popular_rows, purchases
 from simulation.planted import begun_apart
 
 SEEDS_MAX = 400
-_complete = delivery._completed
+_for_sql = commands._for_sql
 _NEVER_ALONE = patch.object(
-    delivery, "_completed", lambda *given: replace(_complete(*given), lost_calls=0)
+    commands, "_for_sql", lambda *given: changed(_for_sql(*given), lost_calls=0)
 )
 _ALWAYS_CERTAIN = patch.object(lost_flows, "is_certain", lambda *_: True)
 

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from pydantic import BaseModel
 
+from command_terms import changed
 from raytx import TooLittle
 from raytx.actors.service import Refused, SerializableService, Service, State
 from raytx.orchestrator.definitions.definition import encode_plain
@@ -113,11 +114,9 @@ def txn(number: int) -> str:
 
 def prepare(number: int, *lines: str, step: str = "s", execution: int = 1, **more: Any) -> Command:
     """Make a prepare that joins no chain, unless `caution` says otherwise."""
-    fields = {"attempt": 1, "epoch": 1, "operation": "run", "execution": execution}
-    fields |= {"caution": Caution.ALONE} | more
-    return Command(
-        txn(number), step, Kind.PREPARE, request=encode_plain({"lines": lines}), **fields
-    )
+    request = encode_plain({"lines": lines})
+    command = Command(txn(number), step, Kind.PREPARE, 1, epoch=1, operation="run", request=request)
+    return changed(command, **{"execution": execution, "caution": Caution.ALONE} | more)
 
 
 def commit(number: int, step: str = "s", execution: int = 1, attempt: int = 1) -> Command:

@@ -40,7 +40,7 @@ class LostRuns:
     def check_receipt(self, work: Work) -> None:
         """Look for an order's receipt, or commit the vote that another receipt has proven."""
         command = work.command
-        job: jobs.Job = jobs.FindReceipt(command.identity)
+        job: jobs.Job = jobs.FindReceipt(command.sql.order)
         if command.request:
             proven = msgspec.msgpack.decode(command.request, type=CommittedVote)
             job = jobs.Finish(proven.transaction, commit=proven.execution)
@@ -80,7 +80,7 @@ class LostRuns:
     def _replay(self, entry: SqlEntry, receipt: Receipt) -> None:
         if is_barrier(receipt):
             # An operator's retry runs the steps, of which no receipt has any answers.
-            if not entry.messages[len(entry.answers)].command.retried:
+            if not _is_released(entry.messages[len(entry.answers)].command):
                 self._refuse_after_barrier(entry, receipt)
             return
         if entry.answers:
@@ -94,7 +94,9 @@ class LostRuns:
         if not receipt.steps:
             self.refuse_second_commit(entry, "answers that it no longer has")
         # An operator's retry accepts another input, if it leads to the same requests.
-        elif not (command.retried or entry.repeats_input(OrderName.decode(command.identity))):
+        elif not (
+            _is_released(command) or entry.repeats_input(OrderName.decode(command.sql.order))
+        ):
             self.refuse_second_commit(entry, "a different input")
 
     def _refuse_after_barrier(self, entry: SqlEntry, barrier: Receipt) -> None:
@@ -109,3 +111,8 @@ class LostRuns:
             f"transaction {entry.receipt.transaction} and with {difference}"
         )
         self._core.fail(entry, Failure(FailureCause.MISFIT, ErrorCode.FAILOVER, message))
+
+
+def _is_released(command: Command) -> bool:
+    """Whether an operator has let the order run. No order in doubt runs without that."""
+    return command.retried or command.sql.is_in_doubt

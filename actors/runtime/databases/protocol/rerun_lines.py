@@ -249,7 +249,7 @@ class RerunLines:
 
     def _remember(self, entry: SqlEntry, cause: FailureCause, lost: Losses) -> None:
         work = entry.next_message
-        has_called = work is not None and work.command.has_called
+        has_called = work is not None and work.command.sql.has_called
         name = LineName(entry.kind, cause, entry.slow_row, has_called)
         self._losses[entry.transaction] = _Loss(name, lost)
         if len(self._losses) > LOSERS_MAX:

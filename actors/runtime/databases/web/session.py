@@ -368,7 +368,9 @@ class WebSession(LaneSession):
             self._began = self._began._replace(receipt=None)
         role, schema = self._owner = self._owner or connection.rows(_OWNER)[0]
         number = max(self._run.number, self._began.top + 1)
-        new = Receipt(OrderName.decode(command.identity).name, *self._own_vote(), number, steps=b"")
+        new = Receipt(
+            OrderName.decode(command.sql.order).name, *self._own_vote(), number, steps=b""
+        )
         row = connection.store, new.identity, new.transaction, str(new.execution), str(number)
         return Prepare(connection.gid(self._own_vote()), role, schema, row)
 

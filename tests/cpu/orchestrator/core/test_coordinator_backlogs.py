@@ -87,7 +87,7 @@ def test_a_stalled_backlog_leaves_room_for_timers_and_other_flows(trouble) -> No
     bench.submit("other", saga="other", start_ms=bench.now_ms)
     bench.tick(1_100)
     assert bench.calls("customer")
-    assert bench.calls("other")[0].backlog == "other"
+    assert bench.calls("other")[0].call.backlog == "other"
 
 
 @pytest.mark.slow
@@ -111,7 +111,7 @@ def test_flows_that_have_slept_have_their_own_queue_at_the_provider() -> None:
     bench = Backlog(QUEUED)
     bench.start(1, SLEEPS)
     bench.submit("new", start_ms=bench.now_ms)
-    assert bench.calls("0")[0].backlog != bench.calls("new")[0].backlog
+    assert bench.calls("0")[0].call.backlog != bench.calls("new")[0].call.backlog
 
 
 def test_a_full_bulkhead_admits_a_few_ticks_of_another_flow(monkeypatch) -> None:

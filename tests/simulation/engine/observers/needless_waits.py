@@ -86,8 +86,8 @@ class WaitCheck:
     def arrived(self, command: Command) -> None:
         txn = command.transaction
         self._may_have_freed |= txn in self._running or command.kind is not Kind.PREPARE
-        self.footprint(txn).is_strict |= command.caution is Caution.STRICT
-        if command.held:
+        self.footprint(txn).is_strict |= command.locks.caution is Caution.STRICT
+        if command.locks.held:
             self._waiting.pop(txn, None)
 
     def ran(
@@ -110,8 +110,12 @@ class WaitCheck:
         self._waiting.pop(txn, None)
         # The locks of an earlier execution stay until a rollback names that execution.
         running = self._running.get(txn)
-        if running and running.execution == command.held and reply.status is not Status.FENCED:
-            self._release(txn, command.held)
+        if (
+            running
+            and running.execution == command.locks.held
+            and reply.status is not Status.FENCED
+        ):
+            self._release(txn, command.locks.held)
         if command.kind is Kind.PREPARE and reply.ticket:
             self._prepared(work, reply)
         elif command.kind in (Kind.COMMIT, Kind.ROLLBACK) and reply.status is Status.ACK:
@@ -131,10 +135,10 @@ class WaitCheck:
 
     def _prepared(self, work: Work, reply: Reply) -> None:
         command = work.command
-        chain = "" if work.command.caution else work.peer
+        chain = "" if work.command.locks.caution else work.peer
         running = self._running.setdefault(command.transaction, _Running(chain=chain))
         running.execution = max(running.execution, command.execution)
-        running.has_restarted |= command.restarts > 0
+        running.has_restarted |= command.locks.restarts > 0
         running.has_undone |= command.operation == UNDO
         if running.chain != chain:
             running.chain = ""

@@ -134,12 +134,12 @@ class Probes:
         kind = command.kind
         yield Situation.COMMAND_EXPIRED, service.actor._store.retention.has_expired(txn)
         yield Situation.INQUIRY_COMMITS, kind is Kind.COMMIT and not command.attempt
-        yield Situation.HOLD_ROLLED_BACK, command.held and command.execution == ALL_EXECUTIONS
+        yield Situation.HOLD_ROLLED_BACK, command.locks.held and command.execution == ALL_EXECUTIONS
         yield Situation.UNDO, kind is Kind.PREPARE and command.operation == UNDO
         if kind is Kind.PREPARE and command.operation == RESUME:
             yield Situation.RESUME_IN_FAILOVER, shard.is_superseded or not shard.alive
             yield Situation.RESUME_OLD, began_ms_of(txn) < self._watermark_ms
-        yield Situation.HEIR_WAITS, command.heir and _entry(service, command.heir)
+        yield Situation.HEIR_WAITS, command.locks.heir and _entry(service, command.locks.heir)
         if entry := _entry(service, txn):
             yield from _command_for(entry, command)
         if kind is Kind.PREPARE and command.execution:
@@ -259,7 +259,7 @@ def _command_for(entry: Entry, command: Command) -> _Tests:
     yield Situation.CHAIN_COMMITTED, command.kind is Kind.COMMIT and entry.ahead
     if command.kind is Kind.PREPARE:
         is_taken_over = epoch_of_execution(command.execution) > epoch_of_execution(entry.execution)
-        is_stored = entry.rows and not entry.is_carried and entry.execution != command.held
+        is_stored = entry.rows and not entry.is_carried and entry.execution != command.locks.held
         yield Situation.ENTRY_SUPERSEDED, is_taken_over and is_stored
         yield Situation.EXECUTION_LATE, command.execution < entry.execution
 

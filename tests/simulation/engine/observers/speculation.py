@@ -39,7 +39,7 @@ class Speculation:
 
     def voiding_services(self, command: Command) -> set[str]:
         """Return the services that have voided a vote since this request was built."""
-        if not command.attempt or command.restarts > RESTARTS_CHECKED_MAX:
+        if not command.attempt or command.locks.restarts > RESTARTS_CHECKED_MAX:
             return set()
         execution = command.transaction, command.execution
         tickets = self._built_on.get((*execution, command.step), {})

@@ -1,5 +1,6 @@
 """The core and the sweeper of a `DatabaseService`, whose jobs a test answers by hand."""
 
+from command_terms import changed
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
@@ -39,8 +40,8 @@ class DatabaseCoreRig:
             operation=operation,
             execution=execution,
             position=position,
-            **more,
         )
+        command = changed(command, **more)
         self._call(self.sweeper.handle, [Work(command, self.shards.get(txn, "shard"))])
 
     def answer(self, kind: type, result=None) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 from msgspec import msgpack
-from msgspec.structs import replace
 
+from command_terms import changed
 from raytx.actors.runtime.handler_state.holds import Holds
 from raytx.actors.runtime.locking.reports import HeldRefusals
 from raytx.actors.runtime.steps.work import Handled, Work
@@ -115,7 +115,7 @@ def test_a_resume_waits_for_readers_and_its_hold_outlasts_a_restart_of_the_part(
     assert rig.send(resume(1)) == [(1, "waits", "q", 2)]
     assert statuses(rig, commit(2)) == ["ACK", "YES"]
     assert rig.send(prepare(3, "get q")) == [(3, "waits", "q", 1)]
-    rig.send(replace(release(1, 2), held=1), rollback(3))
+    rig.send(changed(release(1, 2), held=1), rollback(3))
     assert rig.send(prepare(4, "take q 2")) == [(4, "E_TOO_LITTLE")]
 
 

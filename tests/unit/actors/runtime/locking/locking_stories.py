@@ -7,13 +7,14 @@ from contextlib import closing
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from command_terms import changed
 from raytx.orchestrator.wire.messages import NO_FIELDS, RESUME, UNDO
 from unit.actors.scripted_services import commit, prepare, rollback, txn
 
 
 def release(number, execution=1, unsettled=()):
     """The message that follows the stage of a part."""
-    return replace(
+    return changed(
         rollback(number, execution=execution), attempt=0, held=execution, unsettled=unsettled
     )
 
@@ -116,7 +117,7 @@ def locks_survive_a_restart_and_a_commit_runs_no_handler(rig):
 
 
 def first(command, **changes):
-    return replace(command, may_skip_sync=True, **changes)
+    return changed(command, may_skip_sync=True, **changes)
 
 
 def a_first_finish_is_applied_and_its_repeat_is_acknowledged(rig, finish, state):

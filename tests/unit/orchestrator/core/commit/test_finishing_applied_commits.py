@@ -14,7 +14,7 @@ ORDER = ["left: put a 1", "right: put b 2"]
 
 def finishes(bench: ChainBench) -> list[tuple[str, bool]]:
     sent = [(service, one) for service, one in bench.sent if one.kind and one.attempt]
-    return sorted((service, one.may_skip_sync) for service, one in sent)
+    return sorted((service, one.locks.may_skip_sync) for service, one in sent)
 
 
 def is_synced(bench: ChainBench) -> bool:

@@ -93,5 +93,5 @@ def test_code_that_runs_away_on_a_pending_value_runs_again_on_committed_ones(sag
     (first,) = bench.sent
     bench.reply(first, Status.YES, result=first.request, ticket=2, after=[("0" * 32, 1)])
     assert bench.said(outcome) == ("COMMITTED", "")
-    prepares = [(one.step, one.caution) for one in bench.sent if one.kind is Kind.PREPARE]
+    prepares = [(one.step, one.locks.caution) for one in bench.sent if one.kind is Kind.PREPARE]
     assert prepares[1:] == [("first", Caution.STRICT), ("second", Caution.STRICT)]

@@ -315,7 +315,7 @@ def test_a_sleeper_holds_its_changes_until_it_is_cancelled():
 
 def test_no_service_holds_a_part_whose_stage_the_log_has_refused():
     bench = bench_of(sleeper, "put q 4")
-    bench.holds = lambda command: bool(command.caution)
+    bench.holds = lambda command: bool(command.locks.caution)
     bench.submit("it", it=[])
     bench.stale.add("it")
     bench.release()

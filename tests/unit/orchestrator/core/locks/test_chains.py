@@ -137,13 +137,13 @@ def test_a_provider_never_gets_a_request_that_rests_on_an_undecided_transaction(
     assert len(requests) == 1
     assert b"book None" in requests[0]
     bench.submit(third=["left: get a", "provider: book {0}"])
-    assert next(one for _, one in bench.sent[::-1] if one.execution and one.request).caution
+    assert next(one for _, one in bench.sent[::-1] if one.execution and one.request).locks.caution
 
 
 def test_a_saga_with_a_provider_after_its_locks_runs_alone() -> None:
     bench = ChainBench(saga_of("booking", "left", "provider"))
     bench.submit("booking", first=["left: get a", "provider: book"])
-    assert bench.sent[0][1].caution is Caution.ALONE
+    assert bench.sent[0][1].locks.caution is Caution.ALONE
 
 
 def test_a_transaction_leaves_the_chain_behind_a_slow_provider() -> None:
@@ -254,7 +254,7 @@ def test_a_prepare_says_whether_its_request_may_be_outdated_and_how_often_it_res
     bench = behind_an_undecided(COUNT, kind, second=[COUNT[0], "right: put copy {0}"])
     bench.cancel("first")
     assert [
-        (one.step, one.is_speculative, one.restarts)
+        (one.step, one.locks.is_speculative, one.locks.restarts)
         for _, one in bench.sent
         if (one.transaction, one.kind) == (bench.ids["second"], Kind.PREPARE)
     ] == [("s0", False, 0), ("s1", True, 0), ("s0", False, 1), ("s1", True, 1)]

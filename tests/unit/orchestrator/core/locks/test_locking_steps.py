@@ -156,11 +156,11 @@ def test_a_transaction_that_keeps_restarting_becomes_strict() -> None:
     (a,) = commands(bench.begun())
     cautions = []
     for _ in range(RESTARTS_BEFORE_STRICT):
-        cautions.append(a.caution)
+        cautions.append(a.locks.caution)
         wait(bench, a)
         (a,) = prepares(wound(bench, a))
     assert set(cautions) == {Caution.NONE}
-    assert a.caution == Caution.STRICT
+    assert a.locks.caution == Caution.STRICT
 
 
 def test_a_wound_takes_effect_only_when_the_transaction_waits() -> None:

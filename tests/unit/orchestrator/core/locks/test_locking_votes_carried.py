@@ -32,7 +32,7 @@ def stocked(*sagas) -> ChainBench:
 
 def prepares(bench, key):
     mine = (one for _, one in bench.sent if one.transaction == bench.ids[key])
-    return [(one.step, one.caution) for one in mine if one.kind is Kind.PREPARE]
+    return [(one.step, one.locks.caution) for one in mine if one.kind is Kind.PREPARE]
 
 
 def test_the_log_keeps_the_votes_until_the_services_have_acknowledged():
@@ -166,7 +166,7 @@ def test_nothing_is_stored_before_begun():
 
 
 def assert_begun_unless_carried(bench, command):
-    if command.caution or not command.execution:
+    if command.locks.caution or not command.execution:
         assert bench.log.tables.stored([command.transaction])
 
 
