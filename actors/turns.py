@@ -12,7 +12,7 @@ from raytx.orchestrator.definitions.asked import Asked
 from raytx.orchestrator.definitions.definition import check_key
 from raytx.orchestrator.definitions.tx import Tx
 from raytx.orchestrator.limits import TURN_KEYS_MAX
-from raytx.orchestrator.wire.step_names import JOIN, TURNS
+from raytx.orchestrator.wire.step_names import AT_TURNS, JOIN, TURNS
 
 
 class TurnRequest(BaseModel, frozen=True):
@@ -87,7 +87,7 @@ def _check_take(asked: Asked, keys: list[str]) -> None:
         )
     if f"{TURNS}.{JOIN}" not in asked.targets:
         asked.refuse("a flow that takes a turn must list its Turns in services=[...]")
-    if first := next((one for one in asked.steps if one.locking or one.service == TURNS), None):
+    if first := next((one for one in asked.steps if one.locking or one.kind in AT_TURNS), None):
         asked.refuse(
             f"a turn cannot follow step {first.name!r}, for which others may be waiting: take all "
             "keys in one call, before the flow's first transact_ step"

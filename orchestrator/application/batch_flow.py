@@ -14,7 +14,7 @@ from itertools import count
 from typing import Final
 
 from raytx.orchestrator.app_code.coroutines import caller_site
-from raytx.orchestrator.definitions.asked import Target
+from raytx.orchestrator.definitions.asked import HandlerKind, Target
 from raytx.orchestrator.definitions.batch import Batch, ChildPositions, Findings
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.tx import Tx
@@ -97,7 +97,9 @@ class _BatchFlow(Flow[Batch, None]):
         read_result = codec_of(Findings).decode
         request = codec_of(ChildPositions)
         return {
-            f"{BATCH_SERVICE}.{name}": Target(BATCH_SERVICE, name, "query", read_result, request)
+            f"{BATCH_SERVICE}.{name}": Target(
+                BATCH_SERVICE, name, HandlerKind.QUERY, read_result, request
+            )
             for name in (CHECK, START, START_REST, COUNT)
         }
 

@@ -41,6 +41,7 @@ from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
 from raytx.orchestrator.values.readers import describe, input_reader, lost_fields, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
+from raytx.orchestrator.wire.step_names import StepKind
 
 __all__ = [
     "DEADLINE_MS_DEFAULT",
@@ -173,6 +174,8 @@ class Step:
     # The request models of the step's handler. Each `App` that contains the step adds the model of
     # its own handler.
     targets: set[Codec] = field(init=False, repr=False, compare=False, default_factory=set)
+
+    kind: ClassVar[StepKind] = StepKind.HANDLER
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):

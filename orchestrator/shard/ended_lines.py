@@ -8,9 +8,9 @@ from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_o
 from raytx.orchestrator.core.state.transaction import fate_of
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.direct_steps import is_kept
-from raytx.orchestrator.wire.messages import BUILT_IN, Kind
+from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Decided, Decision
-from raytx.orchestrator.wire.step_names import is_pivot, is_query
+from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
 
 # Enum members are bound to globals for speed, because every step needs them.
 _COMMIT = Kind.COMMIT
@@ -39,7 +39,7 @@ def _final_states(ending: EndedTransaction) -> dict[str, str]:
     for name, progress in ending.steps.items():
         step = progress.step
         # A saga also has the steps that it has never sent.
-        if step.operation not in BUILT_IN and (is_flow or progress.attempt or not decided.code):
+        if step.kind not in BUILT_IN and (is_flow or progress.attempt or not decided.code):
             states[_label(step.service, name)] = _final_state(progress, decided)
     if decided.flow is not None and decided.flow.locking and decided.decision is not _ABORT:
         states |= _locking_states(decided)
@@ -59,12 +59,12 @@ def _final_state(progress: StepProgress, decided: Decided) -> str:
     if step.is_performed:
         return "performed"
     if fate_of(decided, step.name, is_locking=progress.is_locking) is _COMMIT:
-        return "performed" if is_pivot(step.operation) else "committed"
+        return "performed" if step.kind is StepKind.PIVOT else "committed"
     if progress.is_refused or progress.vote.refusal is not None:
         return "refused"
-    if is_query(step.operation):
+    if step.kind is StepKind.QUERY:
         return "queried"
-    has_no_undo = is_pivot(step.operation) or is_kept(handlers_of(step))
+    has_no_undo = step.kind is StepKind.PIVOT or is_kept(handlers_of(step))
     return "not_undone" if has_no_undo else "rolled_back"
 
 
@@ -75,7 +75,7 @@ def _locking_states(decided: Decided) -> dict[str, str]:
     left_out = {answer.step for answer in decided.flow.answers if answer.is_left_out}
     states = {}
     for step in decided.flow.locking:
-        if step.operation not in BUILT_IN:
+        if step.kind not in BUILT_IN:
             failed = "rolled_back" if step.name in left_out else "refused"
             states[_label(step.service, step.name)] = (
                 "committed" if step.name in commits else failed

@@ -18,7 +18,7 @@ import msgspec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import MakePort, shard_actor
-from raytx.orchestrator.wire.batches import BATCH_FLOW, given_key
+from raytx.orchestrator.wire.batches import given_key
 from raytx.orchestrator.wire.identities import child_identity
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.orchestrator.wire.messages import (
@@ -175,7 +175,7 @@ def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedR
             parent,
             identity=child_identity(parent.transaction, own_identity, named),
             is_cancelled=is_cancelled,
-            parent_identity=own_identity if step.saga == BATCH_FLOW else "",
+            parent_identity=own_identity if step.is_batch else "",
         )
         if sender is not None:
             parent = _with_names(parent, step, sender)
@@ -231,7 +231,7 @@ def _explained(command: Command, refusal: OutcomeMessage) -> str:
     """Say which key is meant if a batch cannot start, because the flow has named many."""
     is_used = refusal.code in (ErrorCode.KEY_CONFLICT, ErrorCode.KEY_SPENT)
     step = decode_send(command.request) if is_used else None
-    if not (isinstance(step, StartStep) and step.saga == BATCH_FLOW):
+    if not (isinstance(step, StartStep) and step.is_batch):
         return refusal.message
     return (
         f"tx.start_all has started no child, because its key {given_key(step.key)!r} was used "
@@ -241,7 +241,7 @@ def _explained(command: Command, refusal: OutcomeMessage) -> str:
 
 def _with_names(origin: Parent, step: StartStep, sender: Begun) -> Parent:
     """Add the names by which a repeat of the started work finds its receipts."""
-    if step.saga == BATCH_FLOW:
+    if step.is_batch:
         return msgspec.structs.replace(origin, parent_name=OrderName.of(sender).name)
     if step.ends_batch and isinstance(sender.origin, Parent):
         parent = sender.origin.transaction, sender.origin.parent_name

@@ -11,16 +11,9 @@ from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.batching import Channel
 from raytx.orchestrator.shard.metrics import ShardMeter
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.messages import (
-    SEAL,
-    Command,
-    CommandBatch,
-    Kind,
-    Reply,
-    ReplyBatch,
-    Status,
-)
+from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
 from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.step_names import StepKind
 
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 # Bound to globals for speed, because they are compared with every command.
@@ -95,4 +88,4 @@ class ServiceChannel(Channel[Command, Reply]):
 
 def frees_rows(command: Command) -> bool:
     """Whether the steps that wait for a row in a service's own database may wait for this."""
-    return command.kind is not _PREPARE or command.operation == SEAL
+    return command.kind is not _PREPARE or command.step_kind is StepKind.SEAL

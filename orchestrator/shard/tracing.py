@@ -31,7 +31,6 @@ from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, fa
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import (
-    BUILT_IN,
     Command,
     Kind,
     Parent,
@@ -55,7 +54,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import BUILT_IN, OWN_SERVICE
 from raytx.orchestrator.wire.trace_context import TraceParent, parse, span_id_of
 
 # The maximum number of events in one open span. A limit is needed because a parked step is retried
@@ -313,7 +312,7 @@ class ShardSpans:
     def _sent(self, traced: _Traced, service: str, command: Command, now_ns: int) -> Command:
         step = traced.step(command.step, service, now_ns)
         step.attributes["raytx.attempt"] = command.attempt
-        if command.operation in BUILT_IN:
+        if command.step_kind in BUILT_IN:
             step.attributes["raytx.built_in"] = True
         self._attempt_ended(traced, command.step, UNANSWERED, code="")
         place = traced.under.under(span_id_of(command.transaction, command.step))

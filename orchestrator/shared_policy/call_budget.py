@@ -8,7 +8,7 @@ import msgspec
 from raytx.orchestrator.shared_policy.standing import WOKEN_OR_STARTED, Standing
 from raytx.orchestrator.wire.messages import NO_KEYS, KeyCount
 from raytx.orchestrator.wire.records import Staged
-from raytx.orchestrator.wire.step_names import TURNS
+from raytx.orchestrator.wire.step_names import AT_TURNS
 
 # The usual limit: one part may replace answered calls ten times, which makes eleven charges.
 REPLACEMENTS_MAX = 10
@@ -99,7 +99,7 @@ def count_to_wait(stages: Sequence[Staged]) -> int:
 
 
 def _is_at_turns(stage: Staged) -> bool:
-    return any(step.service == TURNS for step in stage.steps)
+    return any(step.kind in AT_TURNS for step in stage.steps)
 
 
 def _replaces_answered_call(stage: Staged) -> bool:

@@ -6,7 +6,8 @@ Only the service knows how the step has failed, so it applies these rules to the
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import SEAL, Command, Kind
+from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.step_names import StepKind
 
 CONSTRAINT_ATTEMPTS: Final = 3
 # A flow that has lost this many runs in a row to conflicts keeps others out for its next run.
@@ -54,7 +55,7 @@ def needs_new_snapshot(steps: int, *, is_repeated: bool) -> bool:
 
 def refuses_web_misfit(command: Command, code: str) -> bool:
     """Otherwise a flow that caught this would rerun, get other ids, and fail again without end."""
-    return not command.may_park and code in _MISTAKES and command.operation != SEAL
+    return not command.may_park and code in _MISTAKES and command.step_kind is not StepKind.SEAL
 
 
 def fails_after_expiry(command: Command, *, is_repeated: bool) -> bool:
@@ -64,7 +65,7 @@ def fails_after_expiry(command: Command, *, is_repeated: bool) -> bool:
 
 def repeats_after_lock_timeout(command: Command) -> bool:
     """Whether only the step runs again, because a rerun of its flow might replace a call."""
-    return command.sql.has_called and command.operation != SEAL
+    return command.sql.has_called and command.step_kind is not StepKind.SEAL
 
 
 def reruns_at_once(lost_runs: int) -> bool:

@@ -18,7 +18,6 @@ from raytx.orchestrator.storage.log_rows import (
     other_sequences,
 )
 from raytx.orchestrator.storage.tables import OPEN_STATES, PURGED, Columns, Rows, Sql
-from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.erasure import ERASED, ERASED_TEXT, erased
 from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import Decided
@@ -78,7 +77,7 @@ def batch_rewrites(sql: Sql, transactions: Collection[str]) -> Rewrites:
     """Return the statements that erase the copies of these batches in their parents' decisions."""
     steps: defaultdict[str, set[str]] = defaultdict(set)
     for begun in load_begun(sql, list(transactions)):
-        origin = begun.origin if begun.saga == BATCH_FLOW else None
+        origin = begun.origin if begun.is_batch else None
         if isinstance(origin, Parent) and origin.transaction not in transactions:
             steps[origin.transaction].add(origin.step)
     rows = [row for row in sql.rows_in(_DECISIONS, list(steps)) if is_whole(*row)]

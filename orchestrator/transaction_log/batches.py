@@ -10,7 +10,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.logged_batch import LoggedBatch, is_readable_batch
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.batches import BATCH_FLOW, batch_key
+from raytx.orchestrator.wire.batches import batch_key
 from raytx.orchestrator.wire.records import StoredTransaction
 
 _KEYS_AT_ONCE: Final = 5_000
@@ -88,6 +88,6 @@ def find_batch(log: LogReader, key: str) -> StoredTransaction:
         return stored
     if stored is None and log.spent(batch_key(key)):
         raise DefiniteError(ErrorCode.KEY_SPENT, f"the batch {key!r} has ended, and has expired")
-    is_erased = stored is not None and stored.begun.saga == BATCH_FLOW
+    is_erased = stored is not None and stored.begun.is_batch
     problem = f"the batch {key!r} has been erased" if is_erased else f"no batch has the key {key!r}"
     raise DefiniteError(ErrorCode.UNKNOWN, problem)

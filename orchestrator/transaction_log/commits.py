@@ -21,7 +21,6 @@ from raytx.orchestrator.storage.log_rows import decode_record, load_stored, stor
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.transaction_log.positions import FeedPosition, Positions, expired_error
-from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, FlowRecords, Staged
@@ -145,7 +144,7 @@ def _scan(
         )
         for sequence, decided in decisions
         # A batch changes nothing by itself, and its input is a copy of those of its children.
-        if begun[decided.transaction].saga != BATCH_FLOW
+        if not begun[decided.transaction].is_batch
     ], end
 
 

@@ -8,7 +8,7 @@ from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.definitions.batch import Batch, Findings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.wire.batches import BATCH_FLOW, CHECK, LEFT_OUT, START, START_REST
+from raytx.orchestrator.wire.batches import CHECK, LEFT_OUT, START, START_REST
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.records import Decision, StoredTransaction
 
@@ -68,4 +68,4 @@ class LoggedBatch:
 
 
 def is_readable_batch(stored: StoredTransaction) -> bool:
-    return stored.begun.saga == BATCH_FLOW and stored.begun.input != ERASED
+    return stored.begun.is_batch and stored.begun.input != ERASED

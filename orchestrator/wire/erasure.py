@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import LoggedStep, encode
-from raytx.orchestrator.wire.sends import OWN_SERVICE, decode_send
+from raytx.orchestrator.wire.sends import decode_send
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 
 ERASED_TEXT: Final = "[erased]"
 # This payload decodes as `ERASED_TEXT`. No user's value has this encoding, because encoders choose

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.messages import Wire
-
-# The service of these steps. No service of an app can have this name.
-OWN_SERVICE = "(raytx)"
 
 
 class StartStep(Wire, frozen=True, tag="start"):
@@ -21,6 +19,10 @@ class StartStep(Wire, frozen=True, tag="start"):
     # Whether a batch starts its `then` with this step.
     ends_batch: bool = False
 
+    @property
+    def is_batch(self) -> bool:
+        return self.saga == BATCH_FLOW
+
 
 class SignalStep(Wire, frozen=True, tag="signal"):
     key: str
@@ -33,6 +35,6 @@ _DECODER = msgspec.msgpack.Decoder(StartStep | SignalStep)
 
 
 def decode_send(request: bytes) -> StartStep | SignalStep:
-    """Decode the request of a step whose service is `OWN_SERVICE`."""
+    """Decode the request of a step of the kind `SEND`."""
     found: StartStep | SignalStep = _DECODER.decode(request)
     return found

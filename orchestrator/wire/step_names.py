@@ -1,44 +1,106 @@
-"""How the log and the messages name pivots, query steps and turns. Stored data relies on this.
+"""The kinds of steps, and the names by which the log and the messages tell them apart.
 
-A *pivot* is a provider's `perform_x` that a flow awaits. It is logged and sent like a compensating
-step, so the ledger has its first call and its answer. Its service acknowledges the commit or
-rollback without a call. `policy/pivots.py` has its rules.
-
-A *query step* is a `query_x` handler that a flow awaits. It too is logged and sent like a
-compensating step, but the flow abandons it as soon as it has answered. It is therefore never among
-a decision's commits, and no ledger or receipt has it. Its service acknowledges the rollback without
-doing anything.
+Stored data relies on these names. Only `kind_of` parses them, and other code asks for a `kind`.
+No operation of an app has a colon or a parenthesis in its name.
 """
 
-from typing import Final, Protocol
+from enum import Enum, auto
+from functools import lru_cache
+from typing import Final
 
-# No name of an app's operation has a colon. This prefix is stored.
 PIVOT_PREFIX: Final = "perform:"
+QUERY_PREFIX: Final = "query:"
+# The service of `Tx.start` and `Tx.signal`. No service of an app can have this name.
+OWN_SERVICE: Final = "(raytx)"
+TURNS: Final = "raytx_turns"
+JOIN: Final = "turn"
+WAIT: Final = "turn_wait"
+RESUME: Final = "(resume)"
+UNDO: Final = "(undo)"
+SEAL: Final = "(seal)"
+HOLD: Final = "(held)"
+RECEIPT: Final = "(receipt)"
+FENCE_OFF: Final = "(fence)"
 # The event by which a cancel reaches the successors of a flow that cannot be cancelled itself. No
 # event of an app can have this name.
 END_OF_SERIES: Final = "(cancel series)"
 
-# No name of an app's operation has a colon. This prefix is stored.
-QUERY_PREFIX: Final = "query:"
 
-TURNS: Final = "raytx_turns"
-# The step that joins the queues. Its commit or rollback gives the turn up.
-JOIN: Final = "turn"
-# The step that votes once the transaction is first in all of its queues.
-WAIT: Final = "turn_wait"
+class StepKind(Enum):
+    # A `prepare_`, `transact_` or after-commit `perform_` handler of the app.
+    HANDLER = auto()
+    # A provider's `perform_x` that a flow awaits. It is logged and sent like a compensating step,
+    # so the ledger has its first call and its answer. Its service acknowledges the commit or
+    # rollback without a call. `policy/pivots.py` has its rules.
+    PIVOT = auto()
+    # A `query_x` that a flow awaits. It too is logged and sent like a compensating step, but the
+    # flow abandons it as soon as it has answered. It is therefore never among a decision's commits,
+    # and no ledger or receipt has it. Its service acknowledges the rollback without doing anything.
+    QUERY = auto()
+    # A start or a signal, which raytx itself performs after the commit.
+    SEND = auto()
+    # Joins the queues of `Turns`. Its commit or rollback gives the turn up.
+    TURN = auto()
+    # Votes once the transaction is first in all of those queues.
+    TURN_WAIT = auto()
+    # Locks the flow's held changes again.
+    RESUME = auto()
+    # Discards the changes of the steps that its request lists.
+    UNDO = auto()
+    # Prepares or commits the flow's open transaction in a service's own database.
+    SEAL = auto()
+    # The lock row that stores a hold.
+    HOLD = auto()
+    # Asks a service's own database whether an order has committed; see `receipt_checks`.
+    RECEIPT = auto()
+    # Asks a database with `commits_last` for a final answer; see `in_doubt`.
+    FENCE_OFF = auto()
 
 
-def is_pivot(operation: str) -> bool:
-    return operation.startswith(PIVOT_PREFIX)
+# The locking steps that raytx adds to a flow.
+BUILT_IN: Final = StepKind.RESUME, StepKind.UNDO, StepKind.SEAL
+AT_TURNS: Final = StepKind.TURN, StepKind.TURN_WAIT
+_BY_OPERATION: Final = {
+    RESUME: StepKind.RESUME,
+    UNDO: StepKind.UNDO,
+    SEAL: StepKind.SEAL,
+    HOLD: StepKind.HOLD,
+    RECEIPT: StepKind.RECEIPT,
+    FENCE_OFF: StepKind.FENCE_OFF,
+}
+
+
+class NamedStep:
+    """Gives its kind to a record that names a service and an operation."""
+
+    __slots__ = ()
+
+    @property
+    def kind(self) -> StepKind:
+        return kind_of(self.operation, self.service)  # type: ignore[attr-defined]
+
+
+@lru_cache(maxsize=4_096)
+def kind_of(operation: str, service: str = "") -> StepKind:
+    """Without its service, a send or a turn counts as `HANDLER`, which is how a service sees it."""
+    if operation.startswith(QUERY_PREFIX):
+        return StepKind.QUERY
+    if operation.startswith(PIVOT_PREFIX):
+        return StepKind.PIVOT
+    if service == OWN_SERVICE:
+        return StepKind.SEND
+    if service == TURNS:
+        return StepKind.TURN if operation == JOIN else StepKind.TURN_WAIT
+    return _BY_OPERATION.get(operation, StepKind.HANDLER)
+
+
+def seal_name(service: str) -> str:
+    return f"(seal {service})"
 
 
 def pivot_method(operation: str) -> str:
     """Return the name of a pivot's handler."""
     return f"perform_{operation.removeprefix(PIVOT_PREFIX)}"
-
-
-def is_query(operation: str) -> bool:
-    return operation.startswith(QUERY_PREFIX)
 
 
 def query_name(operation: str) -> str:
@@ -47,15 +109,3 @@ def query_name(operation: str) -> str:
 
 def query_method(operation: str) -> str:
     return f"query_{query_name(operation)}"
-
-
-class _Step(Protocol):
-    @property
-    def service(self) -> str: ...
-
-    @property
-    def operation(self) -> str: ...
-
-
-def is_turn(step: _Step) -> bool:
-    return step.service == TURNS and step.operation == JOIN

@@ -24,7 +24,7 @@ from raytx.client.spelling import check_names, typo_in_event
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.app_styles import flow_source, result_source, value_model
-from raytx.orchestrator.definitions.asked import Target
+from raytx.orchestrator.definitions.asked import HandlerKind, Target
 from raytx.orchestrator.definitions.definition import Definition, Step
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import invalid_input
@@ -326,7 +326,9 @@ def _result_models(
     found: list[Target | Step | LoggedStep] = []
     for flow in flows:
         if isinstance(flow, Flow):
-            found += (target for target in flow.targets.values() if target.part != "perform")
+            found += (
+                target for target in flow.targets.values() if target.part is not HandlerKind.PERFORM
+            )
         elif step_name in flow.by_name:
             found.append(flow.by_name[step_name])
     models: dict[str, _Model] = {}

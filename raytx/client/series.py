@@ -13,7 +13,8 @@ from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
-from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
+from raytx.orchestrator.wire.sends import StartStep, decode_send
+from raytx.orchestrator.wire.step_names import StepKind
 
 POLL_S: Final = 0.05
 _MAY_CONTINUE: Final = "series may continue: name a more recent transaction of the series"
@@ -103,7 +104,7 @@ def successors(place: Place, transaction: str) -> list[str] | None:
         return []
     found = []
     for step in stored.decided.flow.performs:
-        send = decode_send(step.request) if step.service == OWN_SERVICE else None
+        send = decode_send(step.request) if step.kind is StepKind.SEND else None
         if not isinstance(send, StartStep) or send.saga != stored.begun.saga:
             continue
         if step.name in targets:

@@ -37,7 +37,8 @@ from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.parameters import packed
-from raytx.orchestrator.wire.messages import RESUME, Caution, Command, Kind
+from raytx.orchestrator.wire.messages import Caution, Command, Kind
+from raytx.orchestrator.wire.step_names import RESUME
 
 # The kind of message that runs an operation, by the ledger state that it leads to.
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}

@@ -318,7 +318,7 @@ SERVICES: Final = (
         (
             Edit(
                 "raytx.actors.runtime.batches.batch:_vote_outside",
-                "if not (work.is_only or is_pivot(operation.name) or operation.needs_result):",
+                "work.is_only or operation.kind is StepKind.PIVOT or operation.needs_result",
                 "if False:",
             ),
         ),

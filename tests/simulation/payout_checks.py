@@ -15,7 +15,7 @@ from raytx.orchestrator.shared_policy.provider_keys import current_attempt
 from raytx.orchestrator.wire.messages import ActKind, Command, Kind, Redrive
 from raytx.orchestrator.wire.records import Decision, StoredTransaction
 from raytx.orchestrator.wire.replacements import plain_name
-from raytx.orchestrator.wire.step_names import is_pivot
+from raytx.orchestrator.wire.step_names import StepKind
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard
@@ -62,7 +62,7 @@ class PayoutChecks:
         """The provider would take a call under a key that it has forgotten for a new one."""
         cluster = self._cluster
         step = command.transaction, command.step
-        if not is_pivot(command.operation):
+        if command.step_kind is not StepKind.PIVOT:
             return
         self._sent_ms[step] = cluster.now_ms
         first_ms = min(self._served.get(step, {}).values(), default=cluster.wall_ms)

@@ -14,7 +14,7 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import context_maker
 from raytx.orchestrator.shared_policy.late_requests import LateRollback
 from raytx.orchestrator.wire.messages import Command, Reply
-from raytx.orchestrator.wire.step_names import is_pivot
+from raytx.orchestrator.wire.step_names import StepKind
 
 _ROLLED_BACK = RowState.ROLLED_BACK
 
@@ -69,4 +69,4 @@ class ServiceBatch:
     def _has_effect(self, key: Key) -> bool:
         """Whether a rollback undoes anything. Without a row, it only leaves a tombstone."""
         row = self.changed.get(key) or self.loaded.get(key)
-        return row is not None and not is_pivot(row.operation)
+        return row is not None and row.step_kind is not StepKind.PIVOT

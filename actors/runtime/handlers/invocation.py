@@ -23,7 +23,7 @@ from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.step_names import is_pivot, pivot_method
+from raytx.orchestrator.wire.step_names import StepKind, pivot_method
 
 RETURN_REFUSED: Final = "a handler refuses with `return Refused(code)`, and cannot raise"
 _NO_RESULTS: Final = (Refused, NotYet)
@@ -175,7 +175,7 @@ def run_handler(
 
 
 def _name_of(operation: Operation) -> str:
-    return pivot_method(operation.name) if is_pivot(operation.name) else operation.name
+    return pivot_method(operation.name) if operation.kind is StepKind.PIVOT else operation.name
 
 
 def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:

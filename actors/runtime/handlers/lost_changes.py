@@ -24,7 +24,7 @@ from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.comparison import fields_of, is_record
 from raytx.orchestrator.values.plain import SCALARS, parts_of
 from raytx.orchestrator.values.value_types import packed_natively
-from raytx.orchestrator.wire.step_names import is_query
+from raytx.orchestrator.wire.step_names import StepKind
 
 _CONTAINERS: Final = (dict, list, set, tuple, bytearray)
 _OWN_MODULES: Final = (__name__, State.__module__, Mapping.__module__)
@@ -67,7 +67,7 @@ def _watched_operations(
 ) -> dict[str, Operation]:
     def watched(own: Operation) -> Operation:
         # A query cannot store anything, so it has nothing to lose.
-        if service.raytx_kind.uses_sql or own.is_async or is_query(own.name):
+        if service.raytx_kind.uses_sql or own.is_async or own.kind is StepKind.QUERY:
             return own
         # A decided step, or one that has called its provider, can only wait for corrected code.
         later = partial(on_loss, DefiniteError)

@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
-from raytx.orchestrator.wire.messages import BUILT_IN, FENCE_OFF, RECEIPT, Command, Kind, Status
+from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
 
 # The others go on if no suspect has had a message under way for this long.
 QUIET_S: Final = 2.0
@@ -148,4 +149,4 @@ class CrashTrials:
 def _runs_no_handler(command: Command) -> bool:
     """These messages free locks, which the suspect may need."""
     ends_locks = bool(command.execution) and command.kind is not Kind.PREPARE
-    return ends_locks or command.operation in (*BUILT_IN, FENCE_OFF, RECEIPT)
+    return ends_locks or command.step_kind in (*BUILT_IN, StepKind.FENCE_OFF, StepKind.RECEIPT)

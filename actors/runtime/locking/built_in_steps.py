@@ -14,7 +14,8 @@ from raytx.actors.runtime.steps.locks import LockRow, LockTable
 from raytx.actors.runtime.steps.stored_form import completed, split
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import HOLD, NO_FIELDS, RESUME, Command, Kind
+from raytx.orchestrator.wire.messages import NO_FIELDS, Command, Kind
+from raytx.orchestrator.wire.step_names import StepKind
 
 
 class StoredHolds:
@@ -34,7 +35,7 @@ class StoredHolds:
         self._read(
             command.transaction
             for command in commands
-            if command.kind is not Kind.PREPARE or command.operation == RESUME
+            if command.kind is not Kind.PREPARE or command.step_kind is StepKind.RESUME
         )
 
     def convert(self, command: Command, now_ms: int) -> bool:
@@ -97,7 +98,7 @@ class StoredHolds:
             stored = self._store.stored_lock_rows(ids)
             self._rows.update((txn, []) for txn in ids)
             for lock in stored:
-                if lock.row.operation == HOLD:
+                if lock.row.step_kind is StepKind.HOLD:
                     self._rows[lock.row.transaction].append(lock)
 
 

@@ -59,7 +59,8 @@ from raytx.orchestrator.limits import (
     LOCK_ROW_BYTES_MAX,
 )
 from raytx.orchestrator.storage.tables import key_range
-from raytx.orchestrator.wire.messages import BUILT_IN, Caution, Command, LockWait
+from raytx.orchestrator.wire.messages import Caution, Command, LockWait
+from raytx.orchestrator.wire.step_names import BUILT_IN
 
 _STRICT = Caution.STRICT
 _encode = msgspec.msgpack.Encoder().encode
@@ -452,7 +453,7 @@ def check_hold_size(steps: Iterable[LockRow], lock: LockRow) -> None:
 
     This is not checked in a flow's first part, before the flow holds anything.
     """
-    size = sum(_held_bytes(row) for row in (*steps, lock) if row.row.operation not in BUILT_IN)
+    size = sum(_held_bytes(row) for row in (*steps, lock) if row.row.step_kind not in BUILT_IN)
     if size > HOLD_BYTES_MAX:
         raise RefusedRequest(
             ErrorCode.TOO_LARGE,

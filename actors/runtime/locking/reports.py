@@ -12,8 +12,9 @@ from raytx.actors.runtime.steps.locks import LockTable
 from raytx.actors.runtime.steps.work import Handled
 from raytx.actors.runtime.stored_state.store_reader import lock_modes
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import BUILT_IN, LockWait
+from raytx.orchestrator.wire.messages import LockWait
 from raytx.orchestrator.wire.statuses import CarriedLock, HoldReport
+from raytx.orchestrator.wire.step_names import BUILT_IN
 
 # The status lists at most this many carried rows, the oldest first, and this many keys of each.
 ROWS_SHOWN_MAX: Final = 200
@@ -28,7 +29,7 @@ def carried_locks(locks: LockTable) -> list[CarriedLock]:
     # Copying a dict's values is atomic, and lock rows are immutable.
     entries = list(locks.entries.values())
     rows = (lock for entry in entries for lock in list(entry.rows.values()))
-    own = (lock for lock in rows if lock.is_carried and lock.row.operation not in BUILT_IN)
+    own = (lock for lock in rows if lock.is_carried and lock.row.step_kind not in BUILT_IN)
     found = []
     for lock in islice(own, ROWS_SHOWN_MAX):
         row = lock.row

@@ -38,7 +38,6 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import (
     EXECUTIONS_PER_WAKE,
-    HOLD,
     Command,
     CommandBatch,
     Inquiry,
@@ -48,6 +47,7 @@ from raytx.orchestrator.wire.messages import (
     first_execution,
 )
 from raytx.orchestrator.wire.records import NO_PART, FlowRecords
+from raytx.orchestrator.wire.step_names import StepKind
 
 LOG_EVERY_S: Final = 5.0
 HOLDERS_PER_CALL: Final = 500
@@ -112,7 +112,7 @@ class Migrator:
     async def _live_holds(self) -> list[LockRow]:
         """Return the stored rows of the holds that may commit. The others await their rollback."""
         stored = await self._writer.result(partial(self._store.stored_lock_rows, None))
-        rows = [lock for lock in stored if lock.row.operation == HOLD]
+        rows = [lock for lock in stored if lock.row.step_kind is StepKind.HOLD]
         ids = [lock.row.transaction for lock in rows if lock.is_hold]
         aborted = set[str]()
         for start in range(0, len(ids), HOLDERS_PER_CALL):

@@ -23,7 +23,7 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import context_maker, is_app_error
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, Kind, Position
-from raytx.orchestrator.wire.step_names import is_pivot
+from raytx.orchestrator.wire.step_names import StepKind
 
 # How far back the undo log reaches.
 UNDO_MS: Final = 2_000
@@ -271,7 +271,7 @@ def finish_hold(
     operations: Mapping[str, Operation], scratch: BatchState, command: Command, row: Row
 ) -> None:
     """Run a hold's commit or rollback on a scratch state, or raise `DefiniteError`."""
-    if is_pivot(row.operation):
+    if row.step_kind is StepKind.PIVOT:
         # An awaited `perform_` step has changed no state, and has neither handler.
         return
     operation = operations.get(row.operation)

@@ -19,7 +19,8 @@ from raytx.actors.runtime.steps.locks import (
     net_of,
 )
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, Command, Committing, Kind
+from raytx.orchestrator.wire.messages import Command, Committing, Kind
+from raytx.orchestrator.wire.step_names import BUILT_IN, HOLD
 
 Read = Callable[[str], bytes | None]
 
@@ -46,7 +47,7 @@ def changes_without(
 
     `before` is the entry's `Stake.lowest`, and `replaced` is its `Entry.replaced_lowest`.
     """
-    own = [lock for lock in steps if lock.row.operation not in BUILT_IN]
+    own = [lock for lock in steps if lock.row.step_kind not in BUILT_IN]
     kept = [lock for lock in own if lock.row.step not in undone]
     # Up to the first undone step, nothing changes, so nothing more needs to be reserved.
     first = next((n for n, lock in enumerate(own) if lock.row.step in undone), len(own))
@@ -70,7 +71,7 @@ def bounds_without(steps: Iterable[LockRow], undone: Collection[str]) -> Amounts
     for lock in steps:
         if lock.row.step in undone:
             lost.update(lock.deltas)
-        elif lock.row.state is RowState.PREPARED and lock.row.operation not in BUILT_IN:
+        elif lock.row.state is RowState.PREPARED and lock.row.step_kind not in BUILT_IN:
             for key, need in lock.least.items():
                 if lost[key] > 0 and need != UNBOUNDED:
                     least[key] = max(need - kept[key], least.get(key, UNBOUNDED))
@@ -101,7 +102,7 @@ def hold_of(
     steps = [
         _emptied(lock, RowState.REFUSED) if lock.row.state is RowState.REFUSED else lock
         for lock in steps_of(rows)
-        if lock.row.operation not in BUILT_IN
+        if lock.row.step_kind not in BUILT_IN
     ]
     is_open = [unsettled is None or lock.row.step in unsettled for lock in steps]
     settled = [*is_open, True].index(True)

@@ -16,6 +16,7 @@ from raytx.orchestrator.values.codec import plain_result
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of, kept_from_ms
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.orchestrator.wire.step_names import StepKind, kind_of
 
 # A step's key: the transaction id and the step name.
 Key = tuple[str, str]
@@ -178,6 +179,10 @@ class Row(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_open(self) -> bool:
         """Whether something may be held for the step, here or at a provider."""
         return self.state is _PREPARED or self.state is _ASKED
+
+    @property
+    def step_kind(self) -> StepKind:
+        return kind_of(self.operation)
 
 
 def decide(

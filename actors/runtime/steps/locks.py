@@ -29,7 +29,8 @@ from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.steps.escrow import NO_STAKE, Amounts, Escrow, KeyUse, Stake
 from raytx.actors.runtime.steps.ledger import Key, Row
 from raytx.orchestrator.wire.ids import began_ms_of, begin_order
-from raytx.orchestrator.wire.messages import HOLD, Caution, LockWait
+from raytx.orchestrator.wire.messages import Caution, LockWait
+from raytx.orchestrator.wire.step_names import HOLD
 
 SHARED: Final = 1
 EXCLUSIVE: Final = 3

@@ -12,7 +12,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from raytx.actors.runtime.steps.locks import LockRow, net_of
-from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, RESUME
+from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
 
 
 def split(hold: LockRow) -> list[LockRow]:
@@ -46,19 +46,21 @@ def completed(stored: Iterable[LockRow]) -> list[LockRow]:
 
 
 def _completed(rows: list[LockRow]) -> Iterator[LockRow]:
-    held = tuple(step for lock in rows if lock.row.operation == HOLD for step in lock.earlier)
+    held = tuple(
+        step for lock in rows if lock.row.step_kind is StepKind.HOLD for step in lock.earlier
+    )
     yield from (replace(lock, earlier=held) for lock in rows if lock.is_hold)
-    steps = (lock for lock in rows if lock.row.operation != HOLD)
+    steps = (lock for lock in rows if lock.row.step_kind is not StepKind.HOLD)
     for _, execution in groupby(steps, attrgetter("execution")):
         kept: list[LockRow] = []
         for lock in execution:
-            if lock.row.operation not in BUILT_IN:
+            if lock.row.step_kind not in BUILT_IN:
                 kept.append(lock)
                 yield lock
             elif lock.modes:
                 # `LockTable.supersede` has replaced this row's writes by their locks.
                 yield lock
-            elif lock.row.operation == RESUME:
+            elif lock.row.step_kind is StepKind.RESUME:
                 kept += held
                 yield replace(lock, earlier=held)
             else:

@@ -30,7 +30,7 @@ from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.value_types import has_notes
 from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.messages import BUILT_IN
+from raytx.orchestrator.wire.step_names import BUILT_IN, kind_of
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
 _REQUEST = LEDGER_COLUMNS.split(", ").index("request")
@@ -61,7 +61,7 @@ class StoreReader:
     def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
         """Return the rows of several transactions in id order, in a single round trip."""
         found = map(ledger_row, self._sql.rows_in(f"{self._select} WHERE txn IN", transactions))
-        rows = (row for row in found if row is not None and row.operation not in BUILT_IN)
+        rows = (row for row in found if row is not None and kind_of(row.operation) not in BUILT_IN)
         return iter(sorted(rows, key=attrgetter("transaction", "step")))
 
     def states(self) -> Iterator[StepState]:
@@ -150,7 +150,9 @@ class StoreReader:
                     f"the ledger row of {transaction} {step} is damaged: its checksum does "
                     "not match"
                 )
-            elif row.operation not in BUILT_IN and (with_erased or columns[_REQUEST] != ERASED):
+            elif kind_of(row.operation) not in BUILT_IN and (
+                with_erased or columns[_REQUEST] != ERASED
+            ):
                 yield row
 
     def _damaged_values(self) -> Iterator[str]:

@@ -42,7 +42,6 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables, ServiceContents
 from raytx.orchestrator.storage.tables import PURGED
 from raytx.orchestrator.wire.messages import (
-    BUILT_IN,
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -52,6 +51,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
 )
 from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.step_names import BUILT_IN, kind_of
 
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 # The state names, indexed by value, which is faster than reading each member's `name`.
@@ -183,7 +183,7 @@ class JournalReader:
         for columns in self._contents.rows(transaction):
             row = ledger_row(columns)
             assert row is not None, f"the checksum of ledger row {columns[:2]} does not match"
-            if row.operation not in BUILT_IN:
+            if kind_of(row.operation) not in BUILT_IN:
                 yield row
 
     def states(self) -> Iterator[StepState]:

@@ -24,10 +24,9 @@ from raytx.orchestrator.definitions.definition import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS, RETRY_AFTER_MS_MAX
-from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.sends import OWN_SERVICE
-from raytx.orchestrator.wire.step_names import TURNS
+from raytx.orchestrator.wire.step_names import AT_TURNS, StepKind
 
 # The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
 BACKLOG_REMINDERS_PER_S = 50
@@ -78,7 +77,7 @@ class Attempts:
         step = progress.step
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
         remind_ms = max(policy.attempt_timeout_ms, REMIND_MS)
-        if step.service == TURNS and reply.lock is not None:
+        if step.kind in AT_TURNS and reply.lock is not None:
             remind_ms = self._await_turn(txn, progress, reply, remind_ms)
         elif progress.is_unattended and _is_limited_prepare(reply):
             remind_ms = self._backlog_reminder_ms(txn, remind_ms)
@@ -108,7 +107,7 @@ class Attempts:
             progress.stop_timer()
             self._service_limits.on_transient(progress, self._call.now_ms)
             self.meet_obstacle(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
-            if progress.step.operation == SEAL:
+            if progress.step.kind is StepKind.SEAL:
                 # A database may get its data back, and its service must confirm a resolution.
                 self._retry_finish(txn, progress, reply)
         elif reply.status is Status.WORKING:
@@ -143,7 +142,7 @@ class Attempts:
         needs_operator = progress.kind is Kind.ROLLBACK and reply.code == ErrorCode.FAILOVER
         is_refused = reply.status is Status.NO or needs_operator
         is_new_code = progress.parked and reply.code != progress.error_code
-        is_own = progress.step.service == OWN_SERVICE
+        is_own = progress.step.kind is StepKind.SEND
         is_final = is_own and (is_refused or reply.code == ErrorCode.UNKNOWN)
         # The advice for a forgotten key must appear, and must go once the call has been repeated.
         was_called = reply.calls > 0 or reply.status in (Status.NO, Status.NOT_YET)

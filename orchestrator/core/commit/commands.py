@@ -14,8 +14,7 @@ from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
 from raytx.orchestrator.wire.messages import NO_CALL, CallTerms, Command, Kind, LockTerms, SqlTerms
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.orchestrator.wire.sends import OWN_SERVICE
-from raytx.orchestrator.wire.step_names import is_pivot, is_query
+from raytx.orchestrator.wire.step_names import StepKind
 
 
 def command_of(
@@ -46,9 +45,9 @@ def command_of(
     if command.execution and kind is Kind.PREPARE and step.service in txn.databases:
         return _for_sql(command, txn, step.service)
     # A query takes no locks, and its service acknowledges the rollback without doing anything.
-    if kind is Kind.PREPARE and is_query(step.operation):
+    if kind is Kind.PREPARE and step.kind is StepKind.QUERY:
         command = replace(command, holds_nothing_else=_holds_nothing(txn))
-    elif step.service == OWN_SERVICE:
+    elif step.kind is StepKind.SEND:
         return with_keys(command, call, txn)
     elif not calls_out:
         return command
@@ -93,7 +92,7 @@ def _for_handler(command: Command, txn: Transaction, step: AnyStep) -> Command:
     """Add the abort's reason and a direct step's request, which the service has not stored."""
     if command.kind is Kind.ROLLBACK and txn.decided:
         command = replace(command, reason=txn.decided.reason)
-    if step.service == OWN_SERVICE and txn.driver.ends_series(txn):
+    if step.kind is StepKind.SEND and txn.driver.ends_series(txn):
         command = replace(command, cancelled_series=txn.begun.saga)
     if txn.has_direct_steps and isinstance(step, StagedStep) and step.direct:
         command = replace(
@@ -145,7 +144,7 @@ def _for_provider(
         command = with_child_terms(call, txn, progress.step.service, command)
         backlog = _backlog_of(txn) if command.is_background else ""
         terms = replace(terms, left_ms=_left_ms(txn, progress, call.now_ms), backlog=backlog)
-        if txn.pivots is not None and is_pivot(command.operation):
+        if txn.pivots is not None and command.step_kind is StepKind.PIVOT:
             terms = replace(terms, found_result=txn.pivots.found_result)
     return replace(command, call=terms)
 

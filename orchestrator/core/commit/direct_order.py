@@ -20,8 +20,9 @@ from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.direct_steps import Direct
-from raytx.orchestrator.wire.messages import SEAL, Kind
+from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Decided
+from raytx.orchestrator.wire.step_names import StepKind
 
 
 @dataclass
@@ -154,7 +155,7 @@ def _waits_for(undo: StepProgress, newest: StepProgress | None) -> bool:
 
 
 def _is_seal(progress: StepProgress) -> bool:
-    return progress.step.operation == SEAL
+    return progress.step.kind is StepKind.SEAL
 
 
 def _takes_turns(progress: StepProgress, handler: Direct) -> bool:

@@ -35,7 +35,7 @@ from raytx.orchestrator.wire.records import (
     StepAnswer,
     TransactionState,
 )
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import StepKind
 
 # A step that has failed sleeps for one in this many parts of the time since its commit, so that its
 # retries thin out during a long outage, but always within the limits below.
@@ -70,7 +70,7 @@ class Deferrals:
         if (
             progress is None
             or not progress.step.after_commit
-            or progress.step.service == OWN_SERVICE
+            or progress.step.kind is StepKind.SEND
         ):
             return
         if reply.status is Status.ACK:
@@ -191,7 +191,7 @@ def _performs_under_way(txn: Transaction) -> list[StepProgress]:
         return []
     left = [progress for progress in txn.steps.values() if progress.phase is not Phase.DONE]
     if any(
-        progress.step.service == OWN_SERVICE or not progress.step.is_performed for progress in left
+        progress.step.kind is StepKind.SEND or not progress.step.is_performed for progress in left
     ):
         return []
     return [progress for progress in left if progress.phase is Phase.FINISHING or progress.parked]

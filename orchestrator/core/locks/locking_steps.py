@@ -43,10 +43,10 @@ from raytx.orchestrator.wire.messages import (
     LockTerms,
     LockWait,
     first_execution,
-    seal_name,
 )
 from raytx.orchestrator.wire.records import Decided, Part
 from raytx.orchestrator.wire.statuses import LockWaitReport
+from raytx.orchestrator.wire.step_names import seal_name
 
 _NEW = RunState.NEW
 

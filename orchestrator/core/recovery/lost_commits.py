@@ -23,7 +23,7 @@ from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.step_progress import AnyStep, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import StepKind
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _ABORT = Decision.ABORT
@@ -62,7 +62,7 @@ class LostCommits:
         """Whether a scheduled run would pass on what it has read before the data was repaired."""
         if txn.lost_run.may_call_again or not awaits_close(txn.begun, self._receipts.loss_ms):
             return False
-        return any(step.service == OWN_SERVICE for step in (decided.flow or FlowEnd()).performs)
+        return any(step.kind is StepKind.SEND for step in (decided.flow or FlowEnd()).performs)
 
     def _question_abort(self, txn: Transaction, abort: Decided) -> None:
         """Keep an abort from the log, because the order may have committed in a lost run."""

@@ -11,7 +11,7 @@ from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.log_messages import Pauses
 from raytx.orchestrator.wire.messages import SubmitRequest
 from raytx.orchestrator.wire.records import Begun
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 
 
 class Repeats:

@@ -8,10 +8,9 @@ from collections.abc import Callable
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import StepKind
 
 # This many parked or waiting transactions count as one open transaction at admission.
 PARKED_PER_SLOT = 8
@@ -150,11 +149,11 @@ class OpenTransactions:
 def _waits_to_send(txn: Transaction) -> bool:
     """Whether a start or signal of the transaction is held up, and no other step is under way."""
     if txn.decided is None:
-        return bool(txn.waits) and txn.begun.saga == BATCH_FLOW
+        return bool(txn.waits) and txn.begun.is_batch
     if not (txn.waits or txn.may_be_parked):
         return False
     left = [progress for progress in txn.steps.values() if progress.phase is not Phase.DONE]
-    others = [progress for progress in left if progress.step.service != OWN_SERVICE]
+    others = [progress for progress in left if progress.step.kind is not StepKind.SEND]
     return len(others) < len(left) and all(progress.waits or progress.parked for progress in others)
 
 

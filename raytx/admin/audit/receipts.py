@@ -16,9 +16,10 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of
 from raytx.orchestrator.wire.log_messages import deciders_of
-from raytx.orchestrator.wire.messages import epoch_of_execution, seal_name
+from raytx.orchestrator.wire.messages import epoch_of_execution
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import Decided, Decision, Resolved, StoredTransaction
+from raytx.orchestrator.wire.step_names import seal_name
 
 
 class DatabaseSnapshot(NamedTuple):

@@ -31,7 +31,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import StepKind
 
 ABSENT: Final = ""
 # The state reported for a lock row, which a serializable service has instead of a PREPARED row.
@@ -534,7 +534,7 @@ def _flow_steps(
                 name: planned for name, planned in steps.items() if planned.service not in sealed
             }
         # Starts and signals have no ledger rows; see `sends`.
-        performs = [step for step in end.performs if step.service != OWN_SERVICE]
+        performs = [step for step in end.performs if step.kind is not StepKind.SEND]
         steps |= _logged(performs, Role.AFTER_COMMIT)
     else:
         answers = logged_answers(voted)

@@ -7,7 +7,7 @@ a link are purged separately, so either may be missing once it is older than the
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 
-from raytx.orchestrator.wire.batches import BATCH_FLOW, BATCH_SERVICE
+from raytx.orchestrator.wire.batches import BATCH_SERVICE
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import (
@@ -17,7 +17,8 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
-from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
+from raytx.orchestrator.wire.sends import StartStep, decode_send
+from raytx.orchestrator.wire.step_names import StepKind
 
 FindTransaction = Callable[[str], StoredTransaction | None]
 _LINKS_AT_ONCE = 128
@@ -49,7 +50,7 @@ def sends_of(stored: StoredTransaction) -> dict[str, LoggedStep]:
     decided = stored.decided
     if decided is None or decided.decision is not Decision.COMMIT or decided.flow is None:
         return {}
-    return {step.name: step for step in decided.flow.performs if step.service == OWN_SERVICE}
+    return {step.name: step for step in decided.flow.performs if step.kind is StepKind.SEND}
 
 
 def broken_links(stored: StoredTransaction, find: FindTransaction, oldest: str) -> Iterator[str]:
@@ -108,7 +109,7 @@ def _wrong_parent(origin: Parent, transaction: str, find: FindTransaction, oldes
     if parent is None:
         return "" if origin.transaction < oldest else "is not in the log"
     if origin.step == BATCH_SERVICE:
-        return "" if parent.begun.saga == BATCH_FLOW else "is no batch"
+        return "" if parent.begun.is_batch else "is no batch"
     if parent.flow is None or parent.decided is None or parent.decided.decision is Decision.ABORT:
         return "has not committed"
     targets = [sent.target for sent in parent.flow.sent if sent.step == origin.step]

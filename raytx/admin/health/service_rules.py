@@ -23,8 +23,8 @@ from raytx.orchestrator.retry import GIVE_SDK_TIMEOUT, THREAD_POOL, USE_PLAIN_HA
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.values.shell_words import shell_word
-from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.orchestrator.wire.statuses import BreakerReport
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 
 LOCK_WAIT_MS_MAX = 10_000
 # A shorter wait for a rate limit is the ordinary smoothing of a burst.

@@ -74,7 +74,7 @@ class BatchView(msgspec.Struct, frozen=True):
 
 def batches_of(log: LogReader, stored: StoredTransaction) -> list[BatchView]:
     """Return the batch that a transaction is, or the one that it ends and those that it starts."""
-    if stored.begun.saga == BATCH_FLOW:
+    if stored.begun.is_batch:
         found = [stored]
     else:
         links = log.child_links([stored.begun.transaction]) if stored.flow else ()

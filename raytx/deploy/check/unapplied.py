@@ -21,8 +21,8 @@ from raytx.orchestrator.storage.sql_tables import load_lock_rows, load_vote_rows
 from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import BUILT_IN
 from raytx.orchestrator.wire.records import NO_PART, Decision, Part, TransactionState
+from raytx.orchestrator.wire.step_names import BUILT_IN
 
 
 class PendingChanges(NamedTuple):
@@ -56,7 +56,7 @@ def pending_changes(service: str, store: StoreSnapshot, log: StoreSnapshot) -> P
         ledger += [
             replace(row, state=RowState.COMMITTED) if row.state is RowState.PREPARED else row
             for row in map(attrgetter("row"), steps_of(rows))
-            if row.operation not in BUILT_IN
+            if row.step_kind not in BUILT_IN
         ]
     query = "SELECT txn, state FROM transactions WHERE txn IN"
     for transaction, state in log.rows_in(query, list(holds)):

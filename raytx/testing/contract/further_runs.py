@@ -18,7 +18,7 @@ from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.errors import DefiniteError, OutsideCall
-from raytx.orchestrator.wire.step_names import TURNS, is_query
+from raytx.orchestrator.wire.step_names import TURNS, StepKind, kind_of
 from raytx.testing.budget import has_time_for
 from raytx.testing.contract.branch import Branch, Origin, Visit, new_branch
 from raytx.testing.contract.clean_run import CleanRun, Operation, Starter, services_of
@@ -255,7 +255,11 @@ class FurtherRuns:
         service: Any = self._app.by_service[name]
         if flows_run_by(service) or name == TURNS:
             return False
-        steps = (operation for operation in operations_of(service) if not is_query(operation))
+        steps = (
+            operation
+            for operation in operations_of(service)
+            if kind_of(operation) is not StepKind.QUERY
+        )
         return any((name, operation) not in self._accepted for operation in steps)
 
     def _has_news(self, branch: Branch, flow: Flow, starts: Sequence[Order]) -> bool:

@@ -11,8 +11,7 @@ from raytx.actors.runtime.handler_state.quantities import shown
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.wire.messages import BUILT_IN, UNDO
-from raytx.orchestrator.wire.step_names import is_query
+from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
 from raytx.testing.contract.suspicions import Suspicion
 
 if TYPE_CHECKING:
@@ -164,9 +163,9 @@ class LockedRows:
         self._flow = ""
 
     def note_step(self, step: FlowStep, database: LaneHarness) -> None:
-        if step.operation == UNDO:
+        if step.kind is StepKind.UNDO:
             self._held = [lock for lock in self._held if lock.service != step.service]
-        if not self._flow or step.operation in BUILT_IN or is_query(step.operation):
+        if not self._flow or step.kind in BUILT_IN or step.kind is StepKind.QUERY:
             return
         new = [row for row in database.locked_rows() if (step.service, row) not in self._seen]
         self._seen.update((step.service, row) for row in new)

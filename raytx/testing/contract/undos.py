@@ -18,7 +18,7 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import NO_FIELDS
 from raytx.orchestrator.wire.records import Staged, StepAnswer
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 from raytx.testing.contract.clean_run import CleanRun
 from raytx.testing.contract.flows import FlowCheck, Path
 from raytx.testing.contract.subflows import Undone

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
 from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import BUILT_IN, epoch_of_execution, first_execution
+from raytx.orchestrator.wire.messages import epoch_of_execution, first_execution
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
+from raytx.orchestrator.wire.step_names import BUILT_IN
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from simulation.databases.direct_checks import stored_of
@@ -234,9 +235,7 @@ def _results(server: Server, commit: Prepared | None) -> _Results:
 
 def _logged_results(service: str, decided: Decided) -> _Results:
     end = decided.flow or FlowEnd()
-    here = {
-        one.name for one in end.locking if one.service == service if one.operation not in BUILT_IN
-    }
+    here = {one.name for one in end.locking if one.service == service if one.kind not in BUILT_IN}
     kept = here.intersection(decided.commits or ())
     return [(one.step, one.result) for one in end.answers if one.step in kept]
 

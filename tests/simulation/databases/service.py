@@ -17,16 +17,8 @@ from raytx.actors.runtime.service_kinds import operations_of
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.messages import (
-    A_CONNECTION,
-    FENCE_OFF,
-    RECEIPT,
-    Command,
-    Inquiry,
-    Kind,
-    Reply,
-    Status,
-)
+from raytx.orchestrator.wire.messages import A_CONNECTION, Command, Inquiry, Kind, Reply, Status
+from raytx.orchestrator.wire.step_names import FENCE_OFF, RECEIPT
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.testing.simulation.processes.service import SimulatedService

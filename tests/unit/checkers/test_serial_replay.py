@@ -29,7 +29,7 @@ from raytx.orchestrator.core.flows.moves import Commit
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS
+from raytx.orchestrator.wire.messages import NO_FIELDS
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
@@ -40,6 +40,7 @@ from raytx.orchestrator.wire.records import (
     Signalled,
     StepAnswer,
 )
+from raytx.orchestrator.wire.step_names import BUILT_IN
 
 
 class Number(BaseModel):
@@ -314,9 +315,7 @@ def test_a_part_may_end_although_the_log_has_an_event_that_its_shard_has_not_see
     run = FlowRun(flow, begun, Number(), FlowRecords(), app.by_flow, limit=thread_limit())
     move = run.start(0)
     while not (move.record and move.record.part):
-        results = {
-            one.name: NO_FIELDS if one.operation in BUILT_IN else result for one in move.steps
-        }
+        results = {one.name: NO_FIELDS if one.kind in BUILT_IN else result for one in move.steps}
         move = run.answer([StepAnswer(*one) for one in results.items()], 0)
     run.close()
     assert run.stages[-1].only_abandons

@@ -11,7 +11,8 @@ from raytx.orchestrator.wire.records import (
     Staged,
     encode,
 )
-from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
+from raytx.orchestrator.wire.sends import StartStep
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 from unit.console.site import BEGAN_MS
 from unit.console.started_records import INPUT, flow
 

@@ -12,7 +12,8 @@ from raytx.orchestrator.wire.records import (
     Signalled,
     encode,
 )
-from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
+from raytx.orchestrator.wire.sends import StartStep
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 from unit.console.site import BEGAN_MS, HOSTILE, transaction_id
 
 PARENT, CHILD, RECEIVER = map(transaction_id, range(3))

@@ -19,7 +19,8 @@ from typing import Final
 
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry, request_of
 from raytx.orchestrator.shared_policy import services as rules
-from raytx.orchestrator.wire.messages import A_ROW, SEAL
+from raytx.orchestrator.wire.messages import A_ROW
+from raytx.orchestrator.wire.step_names import StepKind
 
 # A holder counts as stuck once it has been waited for this long.
 STUCK_MS: Final = 250
@@ -204,5 +205,7 @@ def _holder_of(entry: SqlEntry) -> str:
     if lock is None or lock.key != A_ROW:
         return ""
     work = entry.next_message
-    is_step = entry.call is not None or (work is not None and work.command.operation != SEAL)
+    is_step = entry.call is not None or (
+        work is not None and work.command.step_kind is not StepKind.SEAL
+    )
     return lock.holder if is_step else ""

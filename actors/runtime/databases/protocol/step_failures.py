@@ -24,7 +24,8 @@ from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.shared_policy import services as rules
 from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import A_ROW, BUILT_IN, SEAL, Command, LockWait, Status
+from raytx.orchestrator.wire.messages import A_ROW, Command, LockWait, Status
+from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
 
 # How many flows are remembered that have had the one rerun which a kind of failure allows.
 REMEMBERED_MAX: Final = 1_000
@@ -69,7 +70,7 @@ class StepFailures:
         (cause, code, message, retry_after_ms, reason, _) = failure
         work = entry.messages[len(entry.answers)]
         command = work.command
-        is_seal = work.command.operation == SEAL
+        is_seal = work.command.step_kind is StepKind.SEAL
         if cause is FailureCause.LOCKED and rules.repeats_after_lock_timeout(command):
             # `DatabaseCore.advance` repeats the step in this transaction.
             return
@@ -95,7 +96,7 @@ class StepFailures:
             )
         # The transaction stays open only if it is intact and has other steps.
         is_usable = cause in KEEPS_TRANSACTION
-        if not (is_usable and entry.messages) or command.operation in BUILT_IN:
+        if not (is_usable and entry.messages) or command.step_kind in BUILT_IN:
             self._core.drop(entry)
 
     def _after_expiry(self, entry: SqlEntry, failure: Failure) -> Failure:

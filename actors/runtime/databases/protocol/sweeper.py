@@ -35,9 +35,9 @@ from raytx.orchestrator.wire.messages import (
     LockWait,
     Reply,
     Status,
-    seal_name,
 )
 from raytx.orchestrator.wire.statuses import DatabaseReport, VoteReport
+from raytx.orchestrator.wire.step_names import seal_name
 
 TICK_MS: Final = 50
 SWEEP_MS: Final = 1_000

@@ -16,7 +16,7 @@ from raytx.actors.runtime.databases.port import SpecialCase
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.hazards.rules import Hazard, HazardRules, tagged
 from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.step_names import is_query, query_method
+from raytx.orchestrator.wire.step_names import StepKind, kind_of, query_method
 from raytx.testing.contract.databases.joined_steps import joined_name
 
 _UNACCEPTED: Final = re.compile(r"(\S+) accepted no request")
@@ -142,7 +142,7 @@ def always_raises(name: str, message: str, where: str) -> str:
 
 
 def handler_name(operation: str) -> str:
-    return query_method(operation) if is_query(operation) else operation
+    return query_method(operation) if kind_of(operation) is StepKind.QUERY else operation
 
 
 def unaccepted_in(remark: str) -> str:

@@ -32,8 +32,8 @@ from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import BUILT_IN
 from raytx.orchestrator.wire.records import StepAnswer
+from raytx.orchestrator.wire.step_names import BUILT_IN
 from raytx.testing.contract.databases.lane_harness import LaneHarness
 from raytx.testing.contract.databases.web_conformance import (
     TRIALS,
@@ -114,7 +114,7 @@ class WebHarness(LaneHarness):
         answers = list[StepAnswer]()
         seen = self._watched.get(step.operation, [])
         is_known = len(seen) == TRIALS or not all(seen)
-        if not self._service.stays_open or step.operation in BUILT_IN or is_known:
+        if not self._service.stays_open or step.kind in BUILT_IN or is_known:
             return run()
         escapes = sees_commit(self._probe, lambda: answers.append(run()), self._own_commits)
         if not answers[0].code:

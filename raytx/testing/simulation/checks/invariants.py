@@ -18,11 +18,11 @@ from raytx.orchestrator.shared_policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import is_id, oldest_id
-from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeStatus
+from raytx.orchestrator.wire.messages import OutcomeStatus
 from raytx.orchestrator.wire.reasons import CURES, SIXTH_CALL
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
 from raytx.orchestrator.wire.replacements import plain_name
-from raytx.orchestrator.wire.step_names import TURNS
+from raytx.orchestrator.wire.step_names import AT_TURNS, BUILT_IN
 from raytx.testing.outside import row_of
 from raytx.testing.simulation.checks.amounts import wrong_amounts
 from raytx.testing.simulation.checks.isolation import anomalies, differences_from_serial_run
@@ -204,7 +204,7 @@ def _results(
             yield Guarantee.KEPT, f"{answer.key} got a different value than its flow returned"
         staged = (step for stage in entry.flow.stages for step in stage.steps)
         held = (answered.step for part in entry.flow.parts for answered in part.steps)
-        last = (step for step in entry.decided.flow.locking if step.operation not in BUILT_IN)
+        last = (step for step in entry.decided.flow.locking if step.kind not in BUILT_IN)
         steps = [
             step for step in chain(staged, held, last) if step.name in (entry.decided.commits or ())
         ]
@@ -271,7 +271,7 @@ def _awaited_holder(txn: Transaction) -> str:
     """Return the holder of the turn for which a flow without a caller is waiting, or ""."""
     if not _only_waits(txn, is_undo=False):
         return ""
-    waits = (wait for step, wait in txn.waits.items() if txn.steps[step].step.service == TURNS)
+    waits = (wait for step, wait in txn.waits.items() if txn.steps[step].step.kind in AT_TURNS)
     return next((word for wait in waits for word in wait.reason.split() if is_id(word)), "")
 
 

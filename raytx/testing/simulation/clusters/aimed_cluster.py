@@ -19,15 +19,9 @@ import msgspec
 
 from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.log_messages import AppendRequest, RedoReply, TakeReply
-from raytx.orchestrator.wire.messages import (
-    BUILT_IN,
-    Command,
-    CommandBatch,
-    Position,
-    ReplyBatch,
-    Wire,
-)
+from raytx.orchestrator.wire.messages import Command, CommandBatch, Position, ReplyBatch, Wire
 from raytx.orchestrator.wire.records import Decided
+from raytx.orchestrator.wire.step_names import BUILT_IN
 from raytx.testing.budget import OutOfTime, checkpoint, left_s
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
@@ -342,5 +336,5 @@ def _kinds_in(content: object) -> Iterator[str]:
 def _kind_of_command(command: Command) -> str:
     if not command.execution:
         return command.kind.name
-    what = command.operation if command.operation in BUILT_IN else "a locking step"
+    what = command.operation if command.step_kind in BUILT_IN else "a locking step"
     return f"{command.kind.name} of {what}"

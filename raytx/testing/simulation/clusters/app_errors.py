@@ -7,7 +7,7 @@ from typing import NamedTuple
 from raytx.orchestrator.core.policy.pivots import MAY_ABORT
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.records import Decided, Parked
-from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 from raytx.testing.contract.flows import await_advice
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from raytx.orchestrator.definitions.batch import Batch
 from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.batches import BATCH_FLOW, BATCH_SERVICE
+from raytx.orchestrator.wire.batches import BATCH_SERVICE
 from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import (
     Begun,
@@ -37,7 +37,7 @@ def wrong_batches(
             attempts[record.key].append(record.transaction)
             if isinstance(record.origin, Parent) and record.origin.step == BATCH_SERVICE:
                 starters[record.key] = record.origin.transaction
-            if record.saga == BATCH_FLOW:
+            if record.is_batch:
                 batches[record.transaction] = Batch.decode(record.input)
         elif isinstance(record, CancelledKey):
             attempts[record.key].append(record.transaction)

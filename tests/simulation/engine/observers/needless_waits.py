@@ -19,15 +19,8 @@ from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.steps import locks
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import (
-    ALL_EXECUTIONS,
-    UNDO,
-    Caution,
-    Command,
-    Kind,
-    Reply,
-    Status,
-)
+from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
+from raytx.orchestrator.wire.step_names import StepKind
 from simulation.engine.observers.footprints import Footprint
 
 Committed = Callable[[str], bytes | None]
@@ -139,7 +132,7 @@ class WaitCheck:
         running = self._running.setdefault(command.transaction, _Running(chain=chain))
         running.execution = max(running.execution, command.execution)
         running.has_restarted |= command.locks.restarts > 0
-        running.has_undone |= command.operation == UNDO
+        running.has_undone |= command.step_kind is StepKind.UNDO
         if running.chain != chain:
             running.chain = ""
         if reply.status is Status.WORKING:

@@ -16,8 +16,6 @@ from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, RedoReply, TakeReply
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
-    RESUME,
-    UNDO,
     Caution,
     Command,
     CommandBatch,
@@ -42,6 +40,7 @@ from raytx.orchestrator.wire.records import (
     Woken,
     resume_step,
 )
+from raytx.orchestrator.wire.step_names import StepKind
 from raytx.testing.simulation.clusters.aimed_cluster import content_of, name_of
 from raytx.testing.simulation.decoders import APPENDED
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
@@ -135,8 +134,8 @@ class Probes:
         yield Situation.COMMAND_EXPIRED, service.actor._store.retention.has_expired(txn)
         yield Situation.INQUIRY_COMMITS, kind is Kind.COMMIT and not command.attempt
         yield Situation.HOLD_ROLLED_BACK, command.locks.held and command.execution == ALL_EXECUTIONS
-        yield Situation.UNDO, kind is Kind.PREPARE and command.operation == UNDO
-        if kind is Kind.PREPARE and command.operation == RESUME:
+        yield Situation.UNDO, kind is Kind.PREPARE and command.step_kind is StepKind.UNDO
+        if kind is Kind.PREPARE and command.step_kind is StepKind.RESUME:
             yield Situation.RESUME_IN_FAILOVER, shard.is_superseded or not shard.alive
             yield Situation.RESUME_OLD, began_ms_of(txn) < self._watermark_ms
         yield Situation.HEIR_WAITS, command.locks.heir and _entry(service, command.locks.heir)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from raytx.orchestrator.definitions.definition import decode_plain
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Decided
-from raytx.orchestrator.wire.step_names import TURNS, is_query
+from raytx.orchestrator.wire.step_names import TURNS, StepKind
 
 _FINISHED = (Status.ACK, Status.APPLIED)
 # A service and a step, or a service and "" for all steps that take locks there.
@@ -40,7 +40,7 @@ class TurnHolders:
             return
         if service == TURNS:
             self._keys[command.transaction] = decode_plain(command.request)["keys"]
-        elif is_query(command.operation) or command.has_decision:
+        elif command.step_kind is StepKind.QUERY or command.has_decision:
             self._complete.add((command.transaction, command.step))
 
     def note_reply(self, service: str, reply: Reply) -> str:

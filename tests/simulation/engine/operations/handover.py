@@ -10,7 +10,6 @@ from raytx.deploy.reloads.handover import LEASE_MS, SHARD_S_MAX, Handover
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error
 from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.place import Definitions
-from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.runs import of_reload
 from raytx.testing.simulation.callers.deploys import SimulatedRelease, follow
@@ -201,7 +200,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
 def _is_broken_by(defect: str, stored: StoredTransaction) -> bool:
     if not defect or not stored.begun.is_flow or stored.flow is None:
         return False
-    if stored.begun.saga == BATCH_FLOW:
+    if stored.begun.is_batch:
         # No release of the app lacks or changes this flow.
         return False
     if defect == "missing":

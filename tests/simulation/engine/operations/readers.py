@@ -16,7 +16,6 @@ from raytx.client.changes import Change, Changes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind
 from raytx.orchestrator.values.plain import decode_for_caller
-from raytx.orchestrator.wire.batches import BATCH_FLOW
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record
@@ -218,7 +217,7 @@ class Follower:
         batches = set()
         for stored in self._cluster.stores.whole_log():
             record = stored.record
-            if isinstance(record, Begun) and record.saga == BATCH_FLOW:
+            if isinstance(record, Begun) and record.is_batch:
                 batches.add(record.transaction)
             is_commit = isinstance(record, Decided) and record.decision is Decision.COMMIT
             if is_commit and record.transaction not in batches:

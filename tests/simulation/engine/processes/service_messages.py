@@ -20,7 +20,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
 )
 from raytx.orchestrator.wire.records import Decided, Decision, FlowRecords, StoredTransaction
-from raytx.orchestrator.wire.step_names import TURNS, is_query
+from raytx.orchestrator.wire.step_names import TURNS, StepKind
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.service import SimulatedService
@@ -191,7 +191,7 @@ class CheckedService(SimulatedService):
             return is_abandoned(stored, command.step)
         if command.kind is Kind.PERFORM:
             return commits or (self.role, command.step) in _after_abort(self.cluster.app)
-        is_locking = command.direct is None and not is_query(command.operation)
+        is_locking = command.direct is None and command.step_kind is not StepKind.QUERY
         if is_locking and self.cluster.app.by_service[self.role].raytx_kind.locks:
             is_due = commits and command.execution == decided.execution
             if command.kind is Kind.ROLLBACK:

@@ -37,7 +37,8 @@ from raytx.orchestrator.wire.records import (
     Woken,
     encode,
 )
-from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
+from raytx.orchestrator.wire.sends import StartStep
+from raytx.orchestrator.wire.step_names import OWN_SERVICE
 from system.deploy.check.hostel_releases import (
     APP,
     DEARER,

@@ -4,8 +4,9 @@ import msgspec
 from psycopg import Connection
 
 from raytx import DatabaseService
-from raytx.orchestrator.wire.messages import FENCE_OFF, RECEIPT, Kind, Status
+from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import Decided
+from raytx.orchestrator.wire.step_names import StepKind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of, stock, take
 
 
@@ -47,7 +48,7 @@ class DeciderBench(FlowBench):
 
     @property
     def fences(self):
-        return [one for one in self.sent if one.operation == FENCE_OFF]
+        return [one for one in self.sent if one.kind is StepKind.FENCE_OFF]
 
     @property
     def decisions(self):
@@ -58,9 +59,13 @@ class DeciderBench(FlowBench):
         return [(one.kind.name, one.step) for one in self.sent if one.kind is not Kind.PREPARE]
 
     def _is_silent(self, command):
-        return command.has_decision or command.operation == FENCE_OFF or super()._is_silent(command)
+        return (
+            command.has_decision
+            or command.step_kind is StepKind.FENCE_OFF
+            or super()._is_silent(command)
+        )
 
     def _serve(self, command):
-        if command.operation == RECEIPT:
+        if command.step_kind is StepKind.RECEIPT:
             return _reply(command, Status.YES, result=msgspec.msgpack.encode(self.receipt))
         return super()._serve(command)

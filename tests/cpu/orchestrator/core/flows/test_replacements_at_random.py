@@ -8,7 +8,8 @@ import pytest
 
 from raytx import Abort, DatabaseService, RollbackOrder, StepError
 from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.wire.messages import BUILT_IN, Kind, Status
+from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.wire.step_names import BUILT_IN
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,
     Number,
@@ -81,7 +82,7 @@ class FickleBench(FlowBench):
         super().__init__(flow, quarantine_after=CRASHES + 1)
 
     def _serve(self, command):
-        if command.kind is not Kind.PREPARE or command.operation in BUILT_IN:
+        if command.kind is not Kind.PREPARE or command.step_kind in BUILT_IN:
             return super()._serve(command)
         if command.execution:
             if not (number := self.draw.choice((0, 1, 1, 2))):

@@ -21,7 +21,6 @@ from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
 from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import (
-    BUILT_IN,
     ActKind,
     ActRequest,
     Command,
@@ -34,6 +33,7 @@ from raytx.orchestrator.wire.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.wire.records import FlowRecords, Record, StoredTransaction
+from raytx.orchestrator.wire.step_names import BUILT_IN
 
 DAY_MS = 24 * 3_600_000
 SCHEDULES = {"nightly": "any rule"}
@@ -313,7 +313,7 @@ class FlowBench:
 def _serve(command: Command) -> Reply:
     if command.kind is not Kind.PREPARE:
         return _reply(command, Status.ACK)
-    if command.operation not in BUILT_IN and decode_plain(command.request)["n"] < 0:
+    if command.step_kind not in BUILT_IN and decode_plain(command.request)["n"] < 0:
         return _reply(command, Status.NO, code="NEGATIVE")
     return _reply(command, Status.YES, result=command.request)
 
