@@ -145,7 +145,9 @@ class _Judge:
         found = self._by_identity.get(stored.begun.identity, ())
         payments = [one._replace(state=self._steps.state_of(one)) for one in found]
         if work.step:
-            return [one for one in payments if one.step in (work.step, "")]
+            own = [one for one in payments if one.step in (work.step, "")]
+            garbled = (one for one in payments if _may_be_garbled(one, work))
+            return own + [one._replace(state=PaymentState.UNCLEAR) for one in garbled]
         answered = answers_of(stored)
         abandoned = stored.flow.abandoned() if stored.flow else {}
         return [
@@ -217,6 +219,16 @@ class _Judge:
             return Item(work, LossAnswer.ANCESTOR)
         is_run = isinstance(begun.origin, Tick) and not (work.step or work.exposure.is_asleep)
         return Item(work, LossAnswer.RUN_LAST if is_run else LossAnswer.NOT_SERVED, payments)
+
+
+def _may_be_garbled(payment: Payment, work: DoubtfulWork) -> bool:
+    """Whether a provider may have cut off the name of the parked step, or added text to it."""
+    stored = work.stored
+    end = stored.decided.flow if stored.decided else None
+    known = {"", work.step, *answers_of(stored), *(work.exposure.steps or ())}
+    known.update(step.name for step in (*(end.performs if end else ()), *stored.begun.after_abort))
+    is_similar = work.step.startswith(payment.step) or payment.step.startswith(work.step)
+    return is_similar and payment.step not in known and payment.service in work.services
 
 
 def _why_unmatched(work: DoubtfulWork) -> str:

@@ -77,21 +77,25 @@ class ProviderSteps:
         }
 
     def state_of(self, payment: Payment) -> PaymentState:
-        """Only a rollback's refund shows that an order has aborted, and a `perform_` has none."""
-        kinds = {operation.prepares for operation in self._candidates(payment)}
-        if payment.state is not PaymentState.REFUNDED or False not in kinds:
-            return payment.state
-        # A step that pays money out has nothing but a negative row.
-        is_payout = kinds == {False} and payment.amount.startswith("-")
-        return PaymentState.PAID if is_payout else PaymentState.UNCLEAR
+        """Return what the rows mean for this kind of step."""
+        found = self._candidates(payment)
+        if payment.is_outgoing:
+            # For a prepare, it is either a payout or the refund of a payment before the export.
+            return PaymentState.PAID if self.is_performed(payment) else PaymentState.UNCLEAR
+        # Without a commit, the provider completes an accepted call by itself.
+        if payment.is_accepted and any(map(_acts_at_once, found)):
+            return PaymentState.UNCLEAR
+        # Only a rollback's refund shows that an order has aborted, and a `perform_` has none.
+        if payment.state is PaymentState.REFUNDED and not all(one.prepares for one in found):
+            return PaymentState.UNCLEAR
+        return payment.state
 
     def is_performed(self, payment: Payment) -> bool:
         return {operation.prepares for operation in self._candidates(payment)} == {False}
 
     def ends_with_answer(self, payment: Payment) -> bool:
         """Whether the provider has done nothing for the step since it answered the first call."""
-        found = self._candidates(payment)
-        charges_at_once = {not one.prepares or one.commits_nothing for one in found} == {True}
+        charges_at_once = set(map(_acts_at_once, self._candidates(payment))) == {True}
         is_paid = payment.state is PaymentState.PAID
         return self.is_performed(payment) or (charges_at_once and is_paid)
 
@@ -185,6 +189,10 @@ class PaymentMatcher:
 def family_of(identity: str) -> int:
     """Return the first digits, which all descendants of a transaction keep; see `identities`."""
     return began_ms_of(identity)
+
+
+def _acts_at_once(operation: Operation) -> bool:
+    return not operation.prepares or operation.commits_nothing
 
 
 def _commits(decided: Decided, step: str) -> bool:

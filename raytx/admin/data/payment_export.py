@@ -6,7 +6,7 @@ combined. A status word that has no known meaning is an error.
 """
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from enum import StrEnum
@@ -53,6 +53,7 @@ USUAL_NAMES: Final[Mapping[Column, Sequence[str]]] = {
     Column.REFUNDED: ("Amount Refunded",),
 }
 _VOIDS: Final = ("canceled", "cancelled", "voided")
+_ACCEPTANCES: Final = ("received", "authorized", "authorised", "uncaptured", "requires capture")
 USUAL_STATUSES: Final[Mapping[PaymentState, Sequence[str]]] = {
     PaymentState.PAID: (
         *("paid", "succeeded", "captured", "completed", "settled", "sent for settle"),
@@ -60,7 +61,7 @@ USUAL_STATUSES: Final[Mapping[PaymentState, Sequence[str]]] = {
     ),
     PaymentState.REFUNDED: ("refunded", "sent for refund", *_VOIDS),
     PaymentState.UNPAID: (
-        *("received", "authorized", "authorised", "uncaptured", "requires capture"),
+        *_ACCEPTANCES,
         *("failed", "declined", "refused", "denied", "requires payment method"),
     ),
     PaymentState.UNCLEAR: ("pending", "processing", "partially refunded", "disputed", "reversed"),
@@ -98,6 +99,10 @@ class Payment(NamedTuple):
     amount: str
     # The file and line of its first row.
     source: str
+    # Whether its only successful rows have negative amounts, which fits a payout as well.
+    is_outgoing: bool = False
+    # Whether the provider has accepted the call, and has neither completed nor declined it.
+    is_accepted: bool = False
 
     @property
     def reference(self) -> str:
@@ -125,6 +130,8 @@ class _Entry(NamedTuple):
     status: str
     paid: Decimal | None
     refunded: Decimal | None
+    header: tuple[str, ...]
+    cells: tuple[str, ...]
 
 
 def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExport:
@@ -134,12 +141,12 @@ def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExpor
         DefiniteError: E_INVALID_INPUT, naming the file and the cause.
     """
     summaries = []
-    by_reference = defaultdict[tuple[str, str], list[list[_Entry]]](list)
+    by_reference = defaultdict[tuple[str, str], list[_Entry]](list)
     for file in files:
         summary, entries = _read_file(file, form)
         summaries.append(summary)
         for reference, rows in entries.items():
-            by_reference[file.service, reference].append(rows)
+            by_reference[file.service, reference] += rows
     used = {plain_name(name) for one in summaries for name in one.columns.values()}
     for _, name in form.columns:
         if plain_name(name) not in used:
@@ -233,15 +240,18 @@ class _FileReader:
         state = self._states[plain_name(status)]
         amount = self._number(row, Column.AMOUNT)
         refunded = self._number(row, Column.REFUNDED)
-        is_refund = reference["rollback"] or (amount is not None and amount < 0)
+        is_negative = amount is not None and amount < 0
+        has_refund = reference["rollback"] or refunded
+        is_outgoing = state is PaymentState.PAID and is_negative and not has_refund
         paid = None
-        if state is PaymentState.PAID and (is_refund or refunded):
+        if state is PaymentState.PAID and (is_negative or has_refund):
             state = PaymentState.REFUNDED
         if amount is not None and (refunded or state is PaymentState.PAID):
             paid = abs(amount)
         if amount is not None and state is PaymentState.REFUNDED and not refunded:
             refunded = amount
-        step = reference["step"] or ""
+        # Banks write references in capitals, which the name of a step never has.
+        step = (reference["step"] or "").lower()
         payment = Payment(
             self._file.service,
             reference["identity"].lower(),
@@ -249,8 +259,12 @@ class _FileReader:
             state if step else PaymentState.UNCLEAR,
             self._cell(row, Column.AMOUNT),
             f"{self._file.path.name}, line {row.line}",
+            is_outgoing=is_outgoing,
+            is_accepted=plain_name(status) in map(plain_name, _ACCEPTANCES),
         )
-        return _Entry(payment, plain_name(status), paid, abs(refunded) if refunded else None)
+        refunded = abs(refunded) if refunded else None
+        header = tuple(self._table.header.cells)
+        return _Entry(payment, plain_name(status), paid, refunded, header, tuple(row.cells))
 
     def _cell(self, row: TableRow, column: Column) -> str:
         return row.cells[self._positions[column]].strip() if column in self._positions else ""
@@ -286,28 +300,40 @@ def _read_number(numbers: Numbers, text: str, line: int) -> Decimal:
     return number
 
 
-def _combined(by_file: Sequence[Sequence[_Entry]]) -> Payment:
-    entries = [entry for rows in by_file for entry in rows]
-    states = {entry.payment.state for entry in entries}
+def _combined(entries: Sequence[_Entry]) -> Payment:
     first = next((one for one in entries if one.paid is not None), entries[0]).payment
+    state = _state_of(entries)
+    payments = [entry.payment for entry in entries]
+    moves = [one for one in payments if one.state is not PaymentState.UNPAID]
+    return first._replace(
+        state=state,
+        is_outgoing=state is PaymentState.REFUNDED and all(one.is_outgoing for one in moves),
+        is_accepted=state is PaymentState.UNPAID and all(one.is_accepted for one in payments),
+    )
+
+
+def _state_of(entries: Sequence[_Entry]) -> PaymentState:
+    states = {entry.payment.state for entry in entries}
     # A captured payment cannot be voided, so that row may be a refund that was called off.
     is_contradictory = PaymentState.PAID in states and any(one.status in _VOIDS for one in entries)
-    if PaymentState.UNCLEAR in states or is_contradictory or any(map(_is_paid_twice, by_file)):
-        return first._replace(state=PaymentState.UNCLEAR)
+    if PaymentState.UNCLEAR in states or is_contradictory or _is_paid_twice(entries):
+        return PaymentState.UNCLEAR
     if PaymentState.REFUNDED in states:
         # Some providers list each stage of one refund, so the amounts cannot be added up.
         refunded = max((one.refunded for one in entries if one.refunded), default=None)
         paid = max((one.paid for one in entries if one.paid), default=None)
         is_partial = refunded is not None and paid is not None and refunded < paid
-        return first._replace(state=PaymentState.UNCLEAR if is_partial else PaymentState.REFUNDED)
-    is_paid = PaymentState.PAID in states
-    return first._replace(state=PaymentState.PAID if is_paid else PaymentState.UNPAID)
+        return PaymentState.UNCLEAR if is_partial else PaymentState.REFUNDED
+    return PaymentState.PAID if PaymentState.PAID in states else PaymentState.UNPAID
 
 
 def _is_paid_twice(rows: Iterable[_Entry]) -> bool:
-    """The second row may also be a refund, whose negative amount is in an unknown column."""
-    statuses = Counter(row.status for row in rows if row.payment.state is PaymentState.PAID)
-    return any(count > 1 for count in statuses.values())
+    """The second row may also be a refund, as only an unknown column or its file's title says.
+
+    The stages of one payment have different statuses, in files with the same columns.
+    """
+    paid = {row.cells: row for row in rows if row.payment.state is PaymentState.PAID}.values()
+    return len({row.status for row in paid}) < len(paid) or len({row.header for row in paid}) > 1
 
 
 def _unknown_statuses(lines: Mapping[str, int]) -> TableError:

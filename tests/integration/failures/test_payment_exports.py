@@ -148,6 +148,17 @@ def reconcile(billing: Billing, *words, since="30d"):
     return billing.ask("reconcile", *export(billing), *complete, *words, "--yes")
 
 
+def answer_for(billing: Billing, work, service, rows):
+    """Return the planned answer for the only work in doubt, whose identity is `{id}` in a row."""
+    path = billing._folder / "rows.csv"
+    text = "\n".join(("Reference,Status,Amount", *rows, ""))
+    path.write_text(text.format(id=work["provider_key"][:32]))
+    words = ("--payments", f"{service}={path}", "--complete", service, "--since", "9d")
+    found = billing.ask("reconcile", *words, "--caught-up", "--dry-run")
+    (item,) = (*found["plan"], *found["questions"])
+    return item["answer"]
+
+
 def paid():
     return Counter(name for name, status in charges.values() if status == "Paid")
 
@@ -305,6 +316,48 @@ def test_the_children_of_a_lost_batch_are_started_matched_and_compared(billing):
         assert reconcile(billing, "--caught-up", "--same-requests", "--close")["closed"]
         assert all(outcome(client, key).committed for key in ("ann", "bob"))
     assert paid() == {"ann": 1, "bob": 1}
+
+
+@pytest.mark.parametrize(
+    ("rows", "answer"),
+    [
+        (["{id}-send,Completed,-30.00"], "step_done"),
+        (["{id}-SEND,Completed,30.00"], "step_done"),
+        (["{id}-send,Failed,-30.00"], "not_served"),
+        (["{id}-send,Received,-30.00", "{id}-send,Refused,-30.00"], "not_served"),
+        (["{id}-send,Canceled,-30.00"], "unknown"),
+        (["{id}-send,Completed,-30.00", "{id}-send,Refunded,30.00"], "unknown"),
+        (["{id}-send,Received,-30.00"], "unknown"),
+        (["{id}-se,Completed,30.00"], "unknown"),
+        (["{id}-send_1042,Completed,30.00"], "unknown"),
+    ],
+)
+def test_a_payout_is_sent_again_or_skipped_only_if_its_rows_are_plain(billing, rows, answer):
+    broken.add("ann")
+    with billing.start(with_mail) as client:
+        client.submit(announce, Order(name="ann"), key="ann").outcome(WAIT_S)
+    billing.restore(billing.back_up())
+    with billing.start(with_mail) as client:
+        until(lambda: parked(client), ["ann"])
+        (work,) = billing.ask("reconcile")["parked"]
+        assert answer_for(billing, work, "mail", rows) == answer
+
+
+@pytest.mark.parametrize(
+    ("rows", "answer"),
+    [
+        (["{id}-charge,Completed,30.00", "{id}-charge,Completed,-30.00"], "cancel"),
+        (["{id}-charge-rollback,Completed,-30.00"], "cancel"),
+        (["{id}-charge,Completed,-30.00"], "unknown"),
+        (["{id}-charge,Authorised,30.00"], "unknown"),
+    ],
+)
+def test_an_order_is_not_undone_or_repeated_while_its_money_may_have_moved(billing, rows, answer):
+    lose_trial(billing)
+    with billing.start(app) as client:
+        until(lambda: parked(client), ["ann"])
+        (work,) = billing.ask("reconcile")["parked"]
+        assert answer_for(billing, work, "cards", rows) == answer
 
 
 def test_a_scheduled_run_does_not_bill_what_an_earlier_lost_run_has_billed(billing):

@@ -77,6 +77,22 @@ def test_refunds_may_be_in_a_second_file_and_files_may_overlap(read):
     assert read(payments + payments, payments, refunds) == {A: "refunded", B: "paid"}
 
 
+@pytest.mark.parametrize(
+    ("second", "state"),
+    [
+        (f"Refund,Description,Status\nre_1,{A},succeeded\n", "unclear"),
+        (f"id,Description,Status\nre_1,{A},Settled\n", "unclear"),
+        (f"id,Description,Status\nch_1,{A},SentForSettle\n", "paid"),
+    ],
+)
+def test_a_successful_row_in_a_second_file_may_be_a_refund(read, second, state):
+    assert read(f"id,Description,Status\nch_1,{A},Settled\n", second) == {A: state}
+
+
+def test_a_bank_may_write_a_reference_in_capitals(read):
+    assert read(f"Description,Status\n{B.upper()},Paid\n") == {B: "paid"}
+
+
 def test_a_local_export_needs_only_its_names(read):
     text = (
         "Kontoauszug für März\n\nZweck;Zustand;Betrag\n"
