@@ -174,6 +174,27 @@ def test_a_scheduled_run_after_the_loss_reads_the_repaired_books(billing, is_rep
     assert charges() == ([] if is_repaired else ["child/1", "itself/1"])
 
 
+@ON_SQLITE
+def test_a_close_that_a_new_loss_has_overtaken_continues_no_run(billing, monkeypatch) -> None:
+    billing.start(scheduled).close()
+    billing.restore(billing.back_up())
+    billing.start(scheduled).close()
+    first_losses = place_at(billing.data).losses()
+    backup = billing.back_up()
+    billing.days_ahead = 0.6
+    billing.restore(backup)
+    with billing.start(scheduled) as client:
+        until(lambda: any(key.startswith("itself") for key in keys(client, parked=True)))
+        operator = Operator(client)
+        # The operator has read the losses just before the second one.
+        readings = iter([first_losses])
+        place = type(place_at(billing.data))
+        read = place.losses
+        monkeypatch.setattr(place, "losses", lambda self: next(readings, None) or read(self))
+        assert not operator.close_loss(who="ann", force=True)
+        assert operator.acts() == []
+
+
 @pytest.mark.slow
 @ON_SQLITE
 @pytest.mark.usefixtures("postgres_installed")
