@@ -201,6 +201,8 @@ def _review_text(review: Review, *, shows_all: bool) -> Iterator[Text]:
         yield Text(f"\n{plural(len(plan.later), 'transaction')} to continue after the next step")
     if awaited := comparison.awaited:
         yield Text(f"\n{plural(len(awaited), 'payment')} of work that may yet be started again")
+        shown_payments = awaited if shows_all else awaited[:_ITEMS_SHOWN]
+        yield from (Text(f"  {_payment_line(payment)}") for payment in shown_payments)
     for mismatch, advice in _MISMATCHES.items():
         if entries := [one for one in comparison.by_hand if one.mismatch is mismatch]:
             noun = "lost order" if mismatch is Mismatch.LOST else "order"

@@ -102,4 +102,8 @@ def _after_review(review: Review, options: ExportOptions) -> Iterator[str]:
         following = replace(options, caught_up=True, same_requests=bool(plan.to_compare))
         yield f"{'; '.join(tasks)}; then run `{following.command()}`"
     if comparison.awaited and not review.found.retried:
-        yield f"wait for the open batch to start its remaining work; then run `{options.command()}`"
+        yield (
+            "if open work can no longer start the orders of the payments above, close the loss "
+            "with `raytx reconcile --close`. Otherwise wait until it has started them, or cancel "
+            f"it; then run `{options.command()}`"
+        )

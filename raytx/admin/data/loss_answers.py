@@ -76,11 +76,11 @@ class LossRecovery:
         self, operator: Operator, said: Statements, *, who: str, reason: str
     ) -> None:
         """Store the references. Sales resume if every provider is covered for the whole window."""
-        if losses := self._place.open_losses():
-            is_covered = (said.complete | said.may_repeat).issuperset(self._steps.keys_kept_ms)
-            is_complete = is_covered and said.since_ms <= lost_period(losses).since_ms
-            references = [payment.reference for payment in self._payments if payment.step]
-            operator.list_lost_orders(references, complete=is_complete, who=who, reason=reason)
+        losses = self._place.open_losses()
+        is_covered = (said.complete | said.may_repeat).issuperset(self._steps.keys_kept_ms)
+        is_complete = bool(losses) and is_covered and said.since_ms <= lost_period(losses).since_ms
+        references = [payment.reference for payment in self._payments if payment.step]
+        operator.list_lost_orders(references, complete=is_complete, who=who, reason=reason)
 
     def answer(
         self,

@@ -136,9 +136,12 @@ class PaymentMatcher:
         awaited: list[Payment] = []
         lost = defaultdict[str, list[Payment]](list)
         for payment in strays:
-            if self._steps.state_of(payment) in _STANDING:
-                is_awaited = family_of(payment.identity) in families
-                (awaited if is_awaited else lost[payment.identity]).append(payment)
+            state = self._steps.state_of(payment)
+            # The repeat of a refunded call would commit unpaid, so it must be checked too.
+            if state is not PaymentState.UNPAID and family_of(payment.identity) in families:
+                awaited.append(payment)
+            elif state in _STANDING:
+                lost[payment.identity].append(payment)
         by_hand = [ManualEntry(Mismatch.LOST, payments) for payments in lost.values()]
         by_hand += self._ended_orders(log)
         return PaymentComparison(self._by_identity, strays, awaited, by_hand)

@@ -15,6 +15,7 @@ from raytx import (
     Abort,
     App,
     Call,
+    DefiniteError,
     Event,
     Flow,
     RefusedForNowError,
@@ -123,7 +124,13 @@ async def announce(tx: Tx, order: Order) -> None:
     tx.after_commit(mail.perform_send, order.name)
 
 
-app = App(flows=[buy, quote, renew, trial, tonight])
+@Flow.define(services=[])
+async def order_later(tx: Tx, order: Order) -> None:
+    await tx.sleep(DAY / 2)
+    tx.start(buy, order, key=f"buy/{order.name}")
+
+
+app = App(flows=[buy, quote, renew, trial, tonight, order_later])
 with_mail = App(flows=[trial, announce])
 daily = Schedule("collect", collect, cron="0 0 * * *", input=lambda _: Order(name="invoice"))
 scheduled = App(flows=[collect], schedules=[daily])
@@ -316,6 +323,39 @@ def test_the_children_of_a_lost_batch_are_started_matched_and_compared(billing):
         assert reconcile(billing, "--caught-up", "--same-requests", "--close")["closed"]
         assert all(outcome(client, key).committed for key in ("ann", "bob"))
     assert paid() == {"ann": 1, "bob": 1}
+
+
+@pytest.mark.parametrize("status", ["Paid", "Refunded"])
+def test_the_loss_stays_open_while_a_sleeper_may_start_a_lost_payment_again(billing, status):
+    backup = sleep_and_back_up(billing, trial)
+    sleep_and_back_up(billing, order_later, "ann")
+    billing.days_ahead = 1
+    with billing.start(app) as client:
+        until(lambda: keys(client, state="committed"), ["ann", "buy/ann"])
+    billing.restore(backup)
+    next(iter(charges.values()))[1] = status
+    with billing.start(app) as client:
+        client.submit(order_later, Order(name="ann"), key="ann").waiting().answer(WAIT_S)
+        words = (*export(billing), "--complete", "cards", "--since", "9d", "--caught-up", "--close")
+        found = json.loads(billing.run("reconcile", *words, "--yes", "--json").stdout)
+        assert (found["closed"], len(found["awaited"]), found["by_hand"]) == (False, 1, [])
+        assert "wait until it has started them" in found["next"]
+    billing.days_ahead = 2
+    with billing.start(app) as client:
+        until(lambda: parked(client), ["buy/ann"])
+        reconcile(billing)
+        assert reconcile(billing, "--caught-up", "--same-requests", "--close")["closed"]
+        assert outcome(client, "buy/ann").committed is (status == "Paid")
+
+
+def test_an_export_lists_the_lost_orders_even_after_the_close(billing):
+    lose_orders(billing, "ann")
+    with billing.start(app) as client:
+        done = billing.run("reconcile", "--close")
+        assert "may be paid twice" in " ".join(done.output.split())
+        reconcile(billing)
+        with pytest.raises(DefiniteError, match="E_KEY_LOST"):
+            client.submit(buy, Order(name="ann", cents=200), key="ann").outcome(WAIT_S)
 
 
 @pytest.mark.parametrize(
