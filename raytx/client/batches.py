@@ -1,35 +1,58 @@
 """Counts and cancels the children of a batch, for `Client.batch` and `Client.cancel_batch`."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Final
 
 from raytx.client.handle import Handle
 from raytx.client.series import POLL_S, reading
 from raytx.orchestrator.definitions.batch import BatchProgress
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.batches import BatchChildren, find_batch
 
 # A batch is stored just after its parent has committed, so a caller may be too early at first.
 TRIES_MAX: Final = 20
 CANCELS_AT_ONCE: Final = 1_000
+ANSWER_WAIT_S: Final = 5.0
 
 
 async def batch_progress(place: Place, key: str) -> BatchProgress:
     return (await _children(place, key)).progress()
 
 
-async def cancel_children(place: Place, key: str, cancel: Callable[[str], Handle]) -> int:
-    """Cancel each child by its key, which also keeps an unstarted one from starting."""
+async def cancel_children(
+    place: Place, key: str, cancel: Callable[[str], Handle], abandon: Callable[[Handle], None]
+) -> int:
+    """Cancel each child by its key, which also keeps an unstarted one from starting.
+
+    A cancel is held back while a child's call has no answer. That must not delay the other cancels,
+    and if the child is parked, only an operator can end the wait.
+    """
     children = await _children(place, key)
     keys = [*(child.key for child in children.open if not child.decided_ms), *children.unstarted]
-    count = 0
+    handles: dict[str, Handle] = {}
     for first in range(0, len(keys), CANCELS_AT_ONCE):
-        handles = [cancel(key) for key in keys[first : first + CANCELS_AT_ONCE]]
-        for handle in handles:
-            count += await _is_cancelled(handle)
-    return count
+        sent = {child: cancel(child) for child in keys[first : first + CANCELS_AT_ONCE]}
+        handles |= sent
+        await _wait_briefly(sent.values())
+    while unanswered := {child: one for child, one in handles.items() if not one.done()}:
+        children = await _children(place, key)
+        if unanswered.keys() <= {child.key for child in children.open if child.parked}:
+            break
+        await _wait_briefly(unanswered.values())
+    for handle in unanswered.values():
+        abandon(handle)
+    return sum([await _is_cancelled(one) for one in handles.values() if one.done()])
+
+
+async def _wait_briefly(handles: Collection[Handle]) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(ANSWER_WAIT_S):
+            for handle in handles:
+                with suppress(RaytxError):
+                    await handle
 
 
 async def _is_cancelled(handle: Handle) -> bool:

@@ -206,4 +206,13 @@ async def settle_all(tx: Tx, run: Run) -> None:
     tx.start_all(settle, sales, key="march", then=report)
 
 
-app = App(flows=[sell, settle, settle_all, report])
+@Flow.define(services=[])
+async def sell_all(tx: Tx, run: Run) -> None:
+    sales = {
+        "lost": Sale(folder=run.folder, seller="lost", loses="pay"),
+        "asleep": Sale(folder=run.folder, seller="asleep", then="approval first"),
+    }
+    tx.start_all(sell, sales, key="april")
+
+
+app = App(flows=[sell, settle, settle_all, sell_all, report])

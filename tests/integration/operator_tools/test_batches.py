@@ -12,10 +12,13 @@ from typer.testing import CliRunner
 from integration import batch_app
 from integration.batch_app import Due, Night, lines, note
 from integration.console_buttons import console_buttons
+from integration.sellers_app import Run
+from integration.sellers_rig import SellersMarket
 from polling import WAIT_S, until
 from raytx import App, BatchResult, DefiniteError, Flow, Operator, TransactionQuery, Tx, connect
 from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
+from raytx.client import batches
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import obstacles_of
 from raytx.orchestrator.core.load import admission
@@ -113,6 +116,18 @@ def test_a_program_cancels_children_that_have_yet_to_start(office):
     assert office.client.cancel_batch("report").answer(WAIT_S) == 4
     assert office.result() == (0, {"E_CANCELLED": 4})
     assert office.client.cancel_batch("report").answer(WAIT_S) == 0
+
+
+def test_a_parked_payout_does_not_hold_up_the_cancel_of_the_other_children(tmp_path, monkeypatch):
+    monkeypatch.setattr(batches, "CANCELS_AT_ONCE", 1)
+    monkeypatch.setattr(batches, "ANSWER_WAIT_S", 0.2)
+    with SellersMarket(tmp_path).in_process() as market:
+        market.books.switch("losing", on=True)
+        market.client.submit("sell_all", Run(folder=str(tmp_path)), key="run").outcome(WAIT_S)
+        until(lambda: [one.key for one in market.find(parked=True)], ["lost"])
+        assert market.client.cancel_batch("april").answer(WAIT_S) == 1
+        assert market.found("asleep").code == "E_CANCELLED"
+        assert market.codes("lost") == ["E_KEY_FORGOTTEN"]
 
 
 def test_a_batch_is_not_redriven(office):
