@@ -7,11 +7,13 @@ from functools import partial
 from typing import Final
 
 from raytx.client.handle import Handle, Outcome
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
+from raytx.orchestrator.definitions.batch import Batch
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input, unreachable_error
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
 from raytx.orchestrator.wire.sends import StartStep, decode_send
 from raytx.orchestrator.wire.step_names import StepKind
@@ -92,6 +94,9 @@ def successors(place: Place, transaction: str) -> list[str] | None:
     """Return the ids of a committed transaction's successors, or None until all are stored.
 
     Cancelling a successor's key in advance would park the step that starts it.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT if the only successor is the `then` of a batch.
     """
     stored = _stored(place, "", transaction)
     if stored.decided is None:
@@ -103,15 +108,33 @@ def successors(place: Place, transaction: str) -> list[str] | None:
     if not stored.decided.flow:
         return []
     found = []
+    batches = []
     for step in stored.decided.flow.performs:
         send = decode_send(step.request) if step.kind is StepKind.SEND else None
-        if not isinstance(send, StartStep) or send.saga != stored.begun.saga:
+        if not isinstance(send, StartStep):
+            continue
+        if send.is_batch and send.input != ERASED:
+            batches.append(send)
+        if send.saga != stored.begun.saga:
             continue
         if step.name in targets:
             found.append(newest_attempt(place, targets[step.name]))
         elif stored.state is TransactionState.COMMITTING and step.name not in given_up:
             return None
+    if not found:
+        _refuse_then(stored.begun.saga, batches)
     return found
+
+
+def _refuse_then(flow: str, batches: list[StartStep]) -> None:
+    """A cancel of the batch would drop its `then`, but also the children that have yet to start."""
+    for start in batches:
+        if (batch := Batch.decode(start.input)).then == flow:
+            raise invalid_input(
+                f"its series continues as the `then` of the batch {batch.key!r}, so nothing was "
+                f"cancelled: cancel {start.key!r} if that batch is open, or else cancel the series "
+                f"from {batch.key!r}"
+            )
 
 
 def newest_attempt(place: Place, transaction: str) -> str:

@@ -9,12 +9,10 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from integration.library_app import PARTS, app, broken, calls, job_of, report, run, shelf, turns
+from integration.library_app import PARTS, app, broken, calls, job_of, report, run, shelf
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, TransactionQuery, connect
 from raytx.cli.main import cli
-from raytx.deploy.check.app_definitions import definitions_of
-from raytx.deploy.check.deploy_check import obstacles_of
 from stored_data.erasing import places_of
 from stored_data.exporting import exported
 
@@ -149,3 +147,21 @@ def test_a_protected_child_outlasts_the_cancel_of_its_batch_until_it_is_resolved
     library.run("raytx resolve child/0 --reason refunded")
     library.wake("child/1")
     assert library.outcome("all").value == [1, {"E_CANCELLED": 1}]
+
+
+def test_the_cancel_of_a_series_refuses_to_pass_through_a_batch(library):
+    library.submit("first", "batch", inner=[job_of("wait")], then="run")
+    library.asleep("child/0")
+    problem = "its series continues as the `then` of the batch 'all'"
+    with pytest.raises(DefiniteError, match=problem):
+        library.client.cancel(key="first", series=True).outcome(WAIT_S)
+    assert f"refused E_INVALID_INPUT {problem}" in library.run("raytx cancel first --series")
+
+
+def test_a_series_can_be_cancelled_after_its_batch_was_erased(library):
+    library.submit("first", "batch", "successor", inner=[job_of("wait")])
+    library.asleep("child/0", "next")
+    library.wake("child/0")
+    until(lambda: library.found(key="all/batch", state="committed"))
+    assert "raytx_batch committed done" in library.run("raytx forget child/0 --yes")
+    assert library.client.cancel(key="first", series=True).outcome(WAIT_S).code == "E_CANCELLED"
