@@ -155,6 +155,8 @@ def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
     with reading(place) as log:
         stored = log.by_key(key) if key else log.stored(transaction)
         spent = log.spent(key) if key and stored is None else None
+        if key and stored is None and spent is None:
+            log.refuse_batch_key(key, "key")
     if spent is not None:
         raise DefiniteError(ErrorCode.KEY_SPENT, f"{spent.describe()}. Its {_MAY_CONTINUE}")
     # A key that was cancelled in advance has no flow.

@@ -165,3 +165,13 @@ def test_a_series_can_be_cancelled_after_its_batch_was_erased(library):
     until(lambda: library.found(key="all/batch", state="committed"))
     assert "raytx_batch committed done" in library.run("raytx forget child/0 --yes")
     assert library.client.cancel(key="first", series=True).outcome(WAIT_S).code == "E_CANCELLED"
+
+
+def test_an_action_on_the_key_of_an_open_batch_says_what_to_name_instead(library):
+    library.submit("parent", "batch", inner=[job_of("wait")])
+    library.asleep("child/0")
+    problem = "'all' is the key of a batch"
+    for action in "cancel", "retry", "redrive --yes", "forget --yes", "resolve --reason done":
+        assert problem in library.run(f"raytx {action} all")
+    with pytest.raises(DefiniteError, match=problem):
+        library.client.cancel(key="all", series=True).outcome(WAIT_S)
