@@ -4,10 +4,13 @@ The queues are ordinary state, and a place in one is an ordinary stored vote. `T
 a turn on, and the shard's part is in `orchestrator/core/commit/turns.py`.
 """
 
+from collections.abc import Awaitable, Callable
+
 from pydantic import BaseModel
 
 from raytx.actors.runtime.turns.turns_runner import KeyQueues
 from raytx.actors.service import NotYet, Service, State
+from raytx.orchestrator.app_code.coroutines import CallSite, caller_site
 from raytx.orchestrator.definitions.asked import Asked
 from raytx.orchestrator.definitions.definition import check_key
 from raytx.orchestrator.definitions.tx import Tx
@@ -47,8 +50,9 @@ class Turns(Service):
         _check_take(tx._asked.checked(), [key, *more])  # noqa: SLF001 - this is a part of `Tx`
         keys = sorted({str.__str__(one) for one in (key, *more)})
         request = TurnRequest(transaction=tx._id, keys=tuple(keys))  # noqa: SLF001
-        if not await tx.step(self.prepare_turn, request):
-            await tx.step(self.prepare_turn_wait, request)
+        site = caller_site()
+        if not await _step_at(site, tx, self.prepare_turn, request):
+            await _step_at(site, tx, self.prepare_turn_wait, request)
 
     def prepare_turn(self, state: State, request: TurnRequest) -> bool:
         # Join all queues at once, so that any two transactions have the same order in each.
@@ -72,6 +76,15 @@ class Turns(Service):
     def commit_turn_wait(self, state: State, request: TurnRequest, result: None) -> None: ...
 
     rollback_turn_wait = commit_turn_wait
+
+
+def _step_at(
+    site: CallSite, tx: Tx, handler: Callable[[State, TurnRequest], object], request: TurnRequest
+) -> Awaitable[object]:
+    """Make a step whose errors name the flow's line, and not a line of this file."""
+    pending = tx.step(handler, request)
+    tx._asked.steps[-1].site = site  # noqa: SLF001 - this is a part of `Tx`
+    return pending
 
 
 def _check_take(asked: Asked, keys: list[str]) -> None:

@@ -175,3 +175,16 @@ def test_an_action_on_the_key_of_an_open_batch_says_what_to_name_instead(library
         assert problem in library.run(f"raytx {action} all")
     with pytest.raises(DefiniteError, match=problem):
         library.client.cancel(key="all", series=True).outcome(WAIT_S)
+
+
+def test_a_deploy_that_changes_a_held_key_is_refused_with_the_flows_line(library, monkeypatch):
+    async def other_turn(tx, job) -> None:
+        await turns.take(tx, "other")
+
+    library.submit("holder", "turn", "wait")
+    library.asleep("holder")
+    monkeypatch.setitem(PARTS, "turn", other_turn)
+    place = library.client.deployment.place
+    [obstacle] = obstacles_of(place, app, definitions_of(app, APP, "new"))
+    assert "a different request for turn" in obstacle.message
+    assert "in other_turn" in obstacle.message
