@@ -30,7 +30,11 @@ def test_a_flow_is_told_why_it_cannot_combine_them(job, problem) -> None:
 
 
 @pytest.mark.parametrize(
-    ("service", "operation", "problem"), [("bank", "pay", "must have prepare, commit and rollback")]
+    ("service", "operation", "problem"),
+    [
+        ("bank", "pay", "must have prepare, commit and rollback"),
+        ("raytx_turns", "turn", "is a Turns, which only flows can use"),
+    ],
 )
 def test_a_saga_is_told_why_it_cannot_use_them(service, operation, problem) -> None:
     step = Step(name=operation, service=service, request=lambda _: None, compensation="undo")
