@@ -77,7 +77,7 @@ def test_held_flows_appear_as_parked_until_their_events_are_sent_again(billing: 
         assert [work["overdue_event"] for work in found["parked"]] == ["paid"] * 3
         assert found["sleeping"] == []
         assert "3 overdue waits" in billing.run("reconcile").stdout
-        assert "3 parked items" in billing.run("reconcile", "--close", "--json").output
+        assert "3 parked items" in billing.run("reconcile", "--close", "--yes", "--json").output
 
         billing.run("retry", "--parked", "--not-served", "--yes")
         client.signal(paid, True, key="ann").answer(WAIT_S)
@@ -86,7 +86,7 @@ def test_held_flows_appear_as_parked_until_their_events_are_sent_again(billing: 
         assert not client.lookup(key="bob").outcome(WAIT_S).committed
         billing.ask("resolve", "cem", "--reason", "served")
         assert keys(client, parked=True) == []
-        assert billing.ask("reconcile", "--close")["closed"]
+        assert billing.ask("reconcile", "--close", "--yes")["closed"]
 
 
 @ON_SQLITE

@@ -351,8 +351,10 @@ def test_the_loss_stays_open_while_a_sleeper_may_start_a_lost_payment_again(bill
 def test_an_export_lists_the_lost_orders_even_after_the_close(billing):
     lose_orders(billing, "ann")
     with billing.start(app) as client:
-        done = billing.run("reconcile", "--close")
-        assert "may be paid twice" in " ".join(done.output.split())
+        unconfirmed = billing.run("reconcile", "--close")
+        assert "may be paid twice" in " ".join(unconfirmed.output.split())
+        assert billing.ask("reconcile")["sales_held"]
+        assert billing.ask("reconcile", "--close", "--yes")["closed"]
         reconcile(billing)
         with pytest.raises(DefiniteError, match="E_KEY_LOST"):
             client.submit(buy, Order(name="ann", cents=200), key="ann").outcome(WAIT_S)

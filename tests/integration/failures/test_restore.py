@@ -87,7 +87,7 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         billing.ask(*found["parked"][1]["if_served"]["command"].split()[1:])
         assert billing.ask("acts")["acts"][0]["served"] == ["charge"]
         assert client.lookup(key=ticks[1]).outcome(WAIT_S).committed
-        assert billing.ask("reconcile", "--close")["closed"]
+        assert billing.ask("reconcile", "--close", "--yes")["closed"]
         until(lambda: billing.ask("status")["healthy"], True)
         billing.days_ahead = 3
         until(lambda: len(keys(client, flow="fee", state="committed")), 2)
@@ -114,13 +114,19 @@ def test_a_series_repeats_no_period_of_the_lost_window(billing: Billing) -> None
         # The lost run may have had other delays, so no date ends the doubt.
         until(lambda: parked(client), [f"collect/ann/{period}" for period in (1, 2, 3, 4)])
         until(lambda: keys(client, sleeping=True), ["renew/ann/5"])
-        assert "4 parked items, 1 unchecked" in billing.run("reconcile", "--close", "--json").output
+        assert (
+            "4 parked items, 1 unchecked"
+            in billing.run("reconcile", "--close", "--yes", "--json").output
+        )
         for period in (1, 2):
             billing.ask("resolve", f"collect/ann/{period}", "--reason", "served")
         billing.ask("retry", "collect/ann/3", "collect/ann/4", "renew/ann/5", "--not-served")
         until(lambda: parked(client), [])
         assert "--close" in str(billing.ask("status")["advice"])
-        assert [billing.ask("reconcile", "--close")["closed"] for _ in range(2)] == [True, False]
+        assert [billing.ask("reconcile", "--close", "--yes")["closed"] for _ in range(2)] == [
+            True,
+            False,
+        ]
     billing.days_ahead += 1.01
     with billing.start():
         until(charges, [f"ann/{period}" for period in (1, 2, 3, 4, 5)])
