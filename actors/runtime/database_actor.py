@@ -12,10 +12,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-import msgspec
 from msgspec.structs import replace
 
-from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.batches.erasure import erase
+from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.databases.attributes import has_chosen_connections
 from raytx.actors.runtime.databases.lanes.job_runner import Database, JobRunner
 from raytx.actors.runtime.databases.lanes.pool import PoolOwner, WorkerPool
@@ -24,11 +24,18 @@ from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.jobs import FINISH_LANE, EraseDecisions, Failure
 from raytx.actors.runtime.databases.protocol.room import Allowance
 from raytx.actors.runtime.databases.protocol.sweeper import SWEEP_MS, TICK_MS, Sweeper
+from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
-from raytx.actors.runtime.queries.query import Query
+from raytx.actors.runtime.participant_actor import ParticipantActor
+from raytx.actors.runtime.queries.query_server import refuse_snapshot
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.actors.runtime.stored_state.changed_kind import (
+    locked_steps,
+    refuse_other_kind,
+    unapplied_steps,
+)
 from raytx.orchestrator.definitions.flow import frees_rows_in_outages
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import RaytxError
@@ -64,9 +71,11 @@ SHORTAGE_LOG_MS: Final = 300_000
 _SURVEY_POLL_S = TICK_MS / 10_000
 
 
-class DatabaseActor(ServiceActor):
+class DatabaseActor(ParticipantActor):
     _has_handler_threads = True
     _core: DatabaseCore
+    # The operations with fault injection and tracing.
+    _handlers: Mapping[str, Operation]
     _sweeper: Sweeper
     _lanes: Database
     _database: JobRunner
@@ -110,17 +119,16 @@ class DatabaseActor(ServiceActor):
         report = self._database.report()
         return b"1" if report["committed" if self._core.outage else "callbacks"] else b""
 
-    async def erase(self, payload: bytes) -> bytes:
+    async def _erase(self, request: EraseRequest) -> str:
         """Also remove the copies of the transactions' decisions from their receipts."""
-        request = msgspec.msgpack.decode(payload, type=EraseRequest)
-        obstacle = await super().erase(payload)
+        obstacle = await erase(self._store, None, self._writer, request)
         if obstacle or self._spec.name not in request.deciders:
             return obstacle
         result: asyncio.Future[Failure | None] = asyncio.get_running_loop().create_future()
         self._database.run(FINISH_LANE, EraseDecisions(request.transactions), result.set_result)
         # The job sets the result even if the log has stopped waiting for it.
         failure = await asyncio.shield(result)
-        return failure.message.encode() if failure else b""
+        return failure.message if failure else ""
 
     async def _switch_faults(self, faults: FaultSettings) -> bool:
         """Also wait for the workers. One that is down gets the faults before any work."""
@@ -134,9 +142,23 @@ class DatabaseActor(ServiceActor):
             from raytx.actors.runtime.databases.lanes import lane, threads  # noqa: F401, PLC0415 - now, instead of while callers wait
         await super()._stand_by(data, run)
 
-    async def _recover(self, held: list[Key], redo: RedoReply) -> None:
+    async def _open_steps(self, operations: Mapping[str, Operation]) -> list[Key]:
+        self._handlers = operations
+        await self._writer.result(self._check_kind)
+        return []
+
+    def _check_kind(self) -> None:
+        self._refuse_other_kind(locked_steps(self._store), "SerializableService")
+        self._refuse_other_kind(self._store.open_keys(limit=1), "Service")
+
+    def _refuse_other_kind(self, held: list[Key], was: str) -> None:
+        refuse_other_kind(self._spec.name, held, was, "DatabaseService")
+
+    async def _recover(self, _held: list[Key], redo: RedoReply) -> None:
         """Look for votes and predecessors. The actor serves even if the database is down."""
-        await super()._recover(held, redo)
+        if redo.votes:
+            unapplied = await self._writer.result(partial(unapplied_steps, self._store, redo))
+            self._refuse_other_kind(unapplied, "SerializableService")
         service: Any = self._service
         tables = self._store.tables
         self._saved_mark = mark = int(tables.meta(RECEIPT_MARK, 0))
@@ -154,9 +176,9 @@ class DatabaseActor(ServiceActor):
         await self._learn_losses()
         store = service_identity(redo.deployment, service.name)
         self._database = self._lanes = self._process.open_database(
-            service, store, self._runner.operations, self._watchdog, self._failed
+            service, store, self._handlers, self._watchdog, self._failed
         )
-        if (quarantine := self._runner.quarantine) is not None:
+        if (quarantine := self._quarantine) is not None:
             with suppress(OSError):
                 self._lanes.use_marks(quarantine.marks)
         if names := worker_actors(service.name, self._spec.workers):
@@ -174,7 +196,7 @@ class DatabaseActor(ServiceActor):
         def save(value: bytes) -> None:
             self._writer.run(partial(self._store.save_meta, SUSPECTS, value), lambda _: None)
 
-        suspects = self._runner.quarantine or Suspects(self._spec.name, self._spec.run, {}, save)
+        suspects = self._quarantine or Suspects(self._spec.name, self._spec.run, {}, save)
         suspects.save = save
         return suspects
 
@@ -213,16 +235,15 @@ class DatabaseActor(ServiceActor):
             self._query_pool.close()
 
     async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
-        if batch.position is not None or (self._state != "serving" and not await self._serves()):
-            return await super()._answer(batch)
-        self._query_pool = self._query_pool or QueryPool(self._service, self._queries())
+        if batch.position is not None:
+            why = "it is a DatabaseService, whose data is in a database of its own"
+            return refuse_snapshot(batch.queries, self._spec.name, why)
+        if self._query_pool is None:
+            self._query_pool = QueryPool(self._service, queries_of(self._service, self._lanes))
         return await self._query_pool.answer(batch.queries)
 
-    def _queries(self) -> Mapping[str, Query]:
-        return queries_of(self._service, self._lanes)
-
-    def _locks_in_memory(self) -> SentStatus:
-        return status_fields(database=self._database_report()) if self._state == "serving" else {}
+    def _own_status(self) -> SentStatus:
+        return status_fields(database=self._database_report())
 
     def _database_report(self) -> DatabaseReport:
         self._core.now_ms = int(self._monotonic_s() * 1_000)
@@ -240,8 +261,9 @@ class DatabaseActor(ServiceActor):
         )
 
     def _metrics(self) -> dict[str, Any]:
-        self._meter.database = self._database_report() if self._state == "serving" else None
-        return super()._metrics()
+        store = self._store if self._state == "serving" else None
+        self._meter.database = self._database_report() if store else None
+        return self._meter.snapshot(store, InDoubtTracker(0), pending=0)
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
         return self._state == "serving" and bool(batch.commands)
@@ -347,10 +369,7 @@ class DatabaseActor(ServiceActor):
             elif debug_enabled():
                 self._log_reply("step", "DEBUG", reply, f"{reply.kind.name} {reply.status.name}")
             by_peer.setdefault(outcome.work.peer, []).append(reply)
-        for peer, replies in by_peer.items():
-            self._server.put(
-                peer, replies if self._faults is None else self._faults.filter_replies(replies)
-            )
+        self._send(by_peer)
 
 
 def _has_undone(command: Command, reply: Reply) -> bool:

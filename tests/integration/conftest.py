@@ -16,7 +16,11 @@ from raytx.orchestrator.definitions.settings import Settings
 # By default, Ray samples the machine and all processes every 5 s. No test reads these samples.
 os.environ["REPORTER_UPDATE_INTERVAL_MS"] = "600000"
 # Every actor needs these modules, so the head's fork server imports them once.
-MODULES = ["raytx.deploy.supervisor.deployment", "raytx.actors.shop", "raytx.actors.runtime.actor"]
+MODULES = [
+    "raytx.deploy.supervisor.deployment",
+    "raytx.actors.shop",
+    "raytx.actors.runtime.service_actor",
+]
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,8 @@ _BATCH_RUNNER = "raytx.actors.runtime.batches.batch:BatchRunner"
 _MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
 _STORE = "raytx.actors.runtime.stored_state.store:Store"
 _INQUIRER = "raytx.actors.runtime.inquiries.inquirer:Inquirer"
-_SERVICE_ACTOR = "raytx.actors.runtime.actor:ServiceActor"
+_PARTICIPANT_ACTOR = "raytx.actors.runtime.participant_actor:ParticipantActor"
+_SERVICE_ACTOR = "raytx.actors.runtime.service_actor:ServiceActor"
 _ASYNC_CALLS = "raytx.actors.runtime.providers.async_calls:AsyncCalls"
 _KEYS_USED = "raytx.actors.runtime.locking.keys_used:KeysUsed"
 _SERIALIZABLE_RUNNER = "raytx.actors.runtime.locking.runner:SerializableRunner"
@@ -252,14 +253,14 @@ SERVICES: Final = (
     Bug(
         "a failed commit does not end the process",
         "a service goes on after a commit whose outcome is unknown",
-        (Edit(f"{_SERVICE_ACTOR}._failed", "self._exit(error)", "return"),),
+        (Edit(f"{_PARTICIPANT_ACTOR}._failed", "self._exit(error)", "return"),),
     ),
     Bug(
         "a restarted service does not ask",
         "a service that was restarted never asks about what it had prepared before",
         (
             Edit(
-                f"{_SERVICE_ACTOR}._open",
+                f"{_SERVICE_ACTOR}._open_steps",
                 "self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))",
                 "pass",
             ),
@@ -319,7 +320,7 @@ SERVICES: Final = (
             Edit(
                 "raytx.actors.runtime.batches.batch:_vote_outside",
                 "work.is_only or operation.kind is StepKind.PIVOT or operation.needs_result",
-                "if False:",
+                "True",
             ),
         ),
         "purchase",
@@ -463,7 +464,11 @@ SERVICES: Final = (
     Bug(
         "the answer to an inquiry does not raise the stamp",
         "a snapshot shows a commit at one service and misses it at another",
-        (Edit(f"{_SERVICE_ACTOR}._obey", "self._stamps.note(batch)", "pass"),),
+        (
+            Edit(
+                f"{_PARTICIPANT_ACTOR}._obey", "self._note(batch, decided)", "self._note(batch, [])"
+            ),
+        ),
         "locking order",
     ),
 )

@@ -52,7 +52,9 @@ SYNCS: Final = (
         "after a crash, queries miss a commit that was reported as applied",
         (
             Edit(
-                "raytx.actors.runtime.actor:ServiceActor._recover", "self._locking is None", "True"
+                "raytx.actors.runtime.service_actor:ServiceActor._recover",
+                "self._locking is None",
+                "True",
             ),
         ),
         "locking order",

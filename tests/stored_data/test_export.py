@@ -56,7 +56,7 @@ def test_a_commit_that_no_service_has_applied_is_in_every_file(client, tmp_path,
 
     monkeypatch.setattr(BatchRunner, "run", hold_commits)
     # Short batches would otherwise block the event loop that all roles share.
-    monkeypatch.setattr("raytx.actors.runtime.actor.SHORT_MAX", 0)
+    monkeypatch.setattr("raytx.actors.runtime.service_actor.SHORT_MAX", 0)
     client.submit("walk_in", {"email": ANN})
     try:
         until(lambda: len(blocked) == 2)

@@ -3,8 +3,8 @@
 from functools import partial
 from typing import cast
 
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.locks import LockTable
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.erasure import ErasableTables, erase_ledger_rows
 from raytx.orchestrator.storage.tables import StoreFullError, StoreRejectedError
@@ -12,21 +12,22 @@ from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.wire.erasure import EraseRequest
 
 
-async def erase(store: Store, runner: BatchRunner, writer: Writer, request: EraseRequest) -> str:
+async def erase(
+    store: Store, locks: LockTable | None, writer: Writer, request: EraseRequest
+) -> str:
     """Carry out the log's request, and return the obstacle, or "" when done."""
     obstacle = None
     while obstacle is None:
-        obstacle = await writer.result(partial(_advance, store, runner, request))
+        obstacle = await writer.result(partial(_advance, store, locks, request))
     return obstacle
 
 
-def _advance(store: Store, runner: BatchRunner, request: EraseRequest) -> str | None:
+def _advance(store: Store, locks: LockTable | None, request: EraseRequest) -> str | None:
     """Do a short part of the work, and return None if more remains."""
     tables = cast("ErasableTables", store.tables)
     try:
         if not request.compaction:
             # A carried vote is not in the database, but its rollback would store its content.
-            locks = runner.locks
             if locks and (txn := next(filter(locks.rows_of, request.transactions), None)):
                 return f"it has not released the locks of {txn} yet"
             store.remember_late_rows(request.transactions)

@@ -256,6 +256,11 @@ def reply_to(
         )
 
 
+def refuse_snapshot(queries: Sequence[QueryRequest], service: str, why: str) -> list[QueryReply]:
+    message = f"service {service!r} cannot be part of a snapshot: {why}; use a plain query"
+    return refuse_all(queries, ErrorCode.INVALID_INPUT, message)
+
+
 def refuse_all(
     queries: Sequence[QueryRequest], code: str, message: str, retry_after_ms: int = 0
 ) -> list[QueryReply]:

@@ -15,7 +15,6 @@ from weakref import WeakSet
 
 import msgspec
 
-from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.handlers.quarantine import (
     CALLING,
     CrashMarks,
@@ -25,6 +24,7 @@ from raytx.actors.runtime.handlers.quarantine import (
 )
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark, crash_mark_of, stored_suspects
 from raytx.actors.runtime.handlers.trials import CrashTrials
+from raytx.actors.runtime.participant_actor import ParticipantActor
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.steps.ledger import Key
@@ -225,14 +225,14 @@ class _Shortcut(NamedTuple):
     def is_open(self, session_id: str) -> bool:
         service = self.service()
         actor = service.actor
-        if service.is_over or not isinstance(actor, ServiceActor):
+        if service.is_over or not isinstance(actor, ParticipantActor):
             return False
         return actor.has_session(session_id)
 
     def send(self, payload: bytes, receive: Receive) -> None:
         service = self.service()
         answer = partial(self.shard.post, service, receive)
-        service.post(self.shard, cast("ServiceActor", service.actor).accept, payload, answer)
+        service.post(self.shard, cast("ParticipantActor", service.actor).accept, payload, answer)
 
 
 class _PatientWatchdog(Watchdog):

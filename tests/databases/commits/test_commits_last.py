@@ -33,7 +33,6 @@ from raytx import (
     StepError,
     WebService,
 )
-from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
@@ -41,6 +40,7 @@ from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, FenceOff, Receipt
 from raytx.actors.runtime.databases.protocol.tombstones import is_tombstone
 from raytx.actors.runtime.migrations.migrator import Migrator
+from raytx.actors.runtime.participant_actor import ParticipantActor
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.deploy.databases.own_databases import need_for_votes
 from raytx.doctor.own_databases import examine_need
@@ -611,13 +611,13 @@ def test_a_state_migration_keeps_the_vote_of_an_order_that_only_the_decider_know
 
     is_waiting_or_done = threading.Event()
     do = DatabaseLane.do
-    report_migration = ServiceActor._report_migration
+    report_migration = ParticipantActor._report_migration
     replace = Migrator._replace_state
     with (
         in_doubt(ops, purchase, commits=True),
         patch.object(Points, "state_migrations", [to_cents]),
         patch.object(DatabaseLane, "do", fence_after_the_migration),
-        patch.object(ServiceActor, "_report_migration", report),
+        patch.object(ParticipantActor, "_report_migration", report),
         patch.object(Migrator, "_replace_state", replace_state),
     ):
         assert resumed(rig).committed

@@ -33,5 +33,5 @@ def test_a_start_error_names_the_line_in_the_app(
 def test_the_fork_server_does_not_import_the_app() -> None:
     assert _modules(versions_app.old, "integration.versions_app:old") == [
         "raytx.deploy.supervisor.deployment",
-        "raytx.actors.runtime.actor",
+        "raytx.actors.runtime.service_actor",
     ]

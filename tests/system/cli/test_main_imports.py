@@ -43,7 +43,7 @@ def test_list_imports_neither_a_client_nor_the_actors(tmp_path):
     directory.create_stores(shop.by_service)
     modules = imported_by("list", "--data", tmp_path)
     assert commands_among(modules) == {"transactions"}
-    actors = {"raytx.actors.runtime.actor", "raytx.orchestrator.core.coordinator"}
+    actors = {"raytx.actors.runtime.service_actor", "raytx.orchestrator.core.coordinator"}
     assert not modules & {"raytx.client", *actors}
 
 

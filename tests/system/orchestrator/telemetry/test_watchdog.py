@@ -19,7 +19,7 @@ import pytest
 from pydantic import BaseModel
 
 from polling import WAIT_S
-from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.service import Call, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import ParticipantSpec

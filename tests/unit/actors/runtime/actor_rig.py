@@ -6,9 +6,9 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
+from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import ParticipantSpec

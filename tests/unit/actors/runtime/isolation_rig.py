@@ -7,8 +7,8 @@ import asyncio
 import msgspec
 import pytest
 
-from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.process import ServiceProcess
+from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.definition import decode_plain, encode_plain

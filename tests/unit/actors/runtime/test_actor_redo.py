@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from raytx import App, InvariantViolation
-from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import make_settings

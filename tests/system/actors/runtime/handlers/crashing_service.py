@@ -16,7 +16,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx import App, Call, Service, State
-from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.values.codec import encode_plain

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.queries import query_server
+from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.stored_state import store
 from raytx.actors.service import Refused, Service, State
 from raytx.orchestrator.application.app import App
