@@ -16,13 +16,11 @@ from raytx.orchestrator.application.cron import Cron, CronError, tick_text
 from raytx.orchestrator.definitions.definition import NAME, Definition, check_function
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.removed_names import removed
 
 _POLICIES = ("all", "last", "none")
 _OVERLAPS = ("allow", "skip", "queue")
 
 
-@removed(saga="flow")
 @dataclass(frozen=True, eq=False)
 class Schedule:
     """Starts a transaction at each time (tick) that matches `cron`, with the key `NAME/UTC-TIME`.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum
 from functools import partial
+from graphlib import CycleError, TopologicalSorter
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
@@ -660,17 +661,16 @@ def _check_after(flow: str, step: Step, by_name: Mapping[str, Step]) -> None:
 
 
 def _layers(flow: str, by_name: Mapping[str, Step]) -> tuple[tuple[str, ...], ...]:
-    placed: set[str] = set()
-    layers: list[tuple[str, ...]] = []
-    while len(placed) < len(by_name):
-        layer = tuple(
-            n for n, s in by_name.items() if n not in placed and all(a in placed for a in s.after)
-        )
-        if not layer:
-            stuck = ", ".join(repr(name) for name in by_name if name not in placed)
-            raise _definition(f"saga {flow!r}: steps {stuck} depend on each other in a cycle")
-        placed.update(layer)
-        layers.append(layer)
+    sorter = TopologicalSorter({name: step.after for name, step in by_name.items()})
+    try:
+        sorter.prepare()
+    except CycleError as error:
+        cycle = ", ".join(repr(name) for name in by_name if name in error.args[1])
+        raise _definition(f"saga {flow!r}: steps {cycle} depend on each other in a cycle") from None
+    layers = []
+    while ready := sorter.get_ready():
+        layers.append(tuple(name for name in by_name if name in ready))
+        sorter.done(*ready)
     return tuple(layers)
 
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
+from raytx.lending.concurrency.daemon_pool import DaemonPool
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
-from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.rpc.open_port import OpenPort
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import RETRY_S, ActorPort, MakePort
@@ -100,7 +100,7 @@ class Gateway:
             frame_bytes_max=FRAME_BYTES_MAX,
         )
         self._loop = asyncio.new_event_loop()
-        self._loop.set_default_executor(LateExecutor())
+        self._loop.set_default_executor(DaemonPool("raytx-jobs"))
         self._thread = threading.Thread(
             target=self._loop.run_forever, name="raytx-gateway", daemon=True
         )

@@ -42,7 +42,6 @@ from raytx.orchestrator.errors import (
     invalid_input,
     unreachable_error,
 )
-from raytx.orchestrator.removed_names import removal
 from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.added_fields import is_same_value
@@ -707,11 +706,9 @@ def _find(identity: Mapping[str, str], log: LogReader) -> StoredTransaction | No
     return log.by_key(identity["key"])
 
 
-async def _no_such_address(request: Request, error: Exception) -> Response:
+async def _no_such_address(_request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     detail = "the HTTP API has no route for this path and method: see /docs"
-    if "/v1/sagas/" in request.url.path:
-        detail = removal("/v1/sagas/", "/v1/flows/")
     return problem(error.status_code, "", detail, headers=error.headers)
 
 

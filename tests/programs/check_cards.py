@@ -65,7 +65,7 @@ def test_a_withdrawn_party_releases_its_charge(load):
 def test_every_member_pays_the_dues_once(load):
     dues = load("dues")
     flow = Flow(name="dues", input=dues.Club, run=dues.right, services=[dues.cards])
-    app = App(flows=[flow], edition=2027)
+    app = App(flows=[flow])
     ended = given(app).submitted(flow, {"members": ["ann", "ann"]}).expect("COMMITTED")
     assert ended.captured("cards") in {10, 12}
 
@@ -80,7 +80,7 @@ def test_a_blocking_sdk_captures_or_voids_its_authorization(load, code, ending):
     sdk = Mock(**{"authorize.return_value": {"approved": True, "id": "a1"}})
     cards = load("blocking_cards").BlockingCards(sdk)
     flow = Flow(name="pay", input=load("cards").Charge, run=pay, services=[cards])
-    with connect("data", app=App(flows=[flow], edition=2027), in_process=True) as client:
+    with connect("data", app=App(flows=[flow]), in_process=True) as client:
         assert client.submit(flow, CHARGE).applied().answer().code == code
     assert [name for name, _, _ in sdk.method_calls] == ["authorize", ending]
     assert len({options["idempotency_key"] for _, _, options in sdk.method_calls}) == 2

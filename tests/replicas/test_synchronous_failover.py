@@ -10,7 +10,6 @@ from polling import until
 from postgres_storage.dumps import dump
 from postgres_storage.owners import Log, Service, Stores
 from raytx import Settings
-from raytx.orchestrator.storage.place import split_settings
 from raytx.orchestrator.storage.postgres import histories
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.tables import SupersededError
@@ -45,7 +44,9 @@ class Zone(ExitStack):
         self.stores = self.enter_context(Stores(url))
         self.active = self.enter_context(contender(url=url))
         self.witness = self.enter_context(contender(url=url))
-        self.active.lead(run="run", **split_settings(Settings(synchronous_failover=True)))
+        self.active.lead(
+            run="run", settings=Settings(synchronous_failover=True).model_dump(mode="json")
+        )
         return self
 
     def stop_waiting(self):
@@ -94,7 +95,7 @@ def test_a_dump_restored_on_the_same_server_is_reported(
 @pytest.mark.parametrize("doubt", ["setting is off", "asynchronous", "server began later"])
 def test_any_other_failover_may_have_lost_commits(zone, doubt):
     if doubt == "setting is off":
-        zone.active.write(**split_settings(Settings()))
+        zone.active.write(settings=Settings().model_dump(mode="json"))
     elif doubt == "asynchronous":
         zone.stop_waiting()
         zone.active.write()

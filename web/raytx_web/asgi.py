@@ -23,6 +23,7 @@ from .hazards.rules import Hazard
 from .inner_requests import AsgiApp, Budget, Message, Receive, Send, call_asgi
 from .lending import patches
 from .lending.concurrency.app_tasks import lineage, plain_task, task_with_threads
+from .lending.concurrency.daemon_pool import DaemonPool
 from .lending.concurrency.greenlets import is_on
 from .lending.loan import LOAN, Loan
 from .lending.orms.sqlalchemy_connection import turns_of
@@ -129,7 +130,7 @@ class AsgiEndpoint:
             message = await receive()
             is_supported = True
             if message["type"] == "lifespan.shutdown":
-                await asyncio.wrap_future(_NewThread().submit(self._participant.close))
+                await asyncio.wrap_future(_new_thread().submit(self._participant.close))
             return message
 
         try:
@@ -155,7 +156,7 @@ class AsgiEndpoint:
             from asgiref.sync import async_to_sync, sync_to_async  # noqa: PLC0415 - Django has it
 
             # Django's synchronous code then runs in the envelope's thread, with its connection.
-            in_thread = sync_to_async(answer, thread_sensitive=False, executor=_NewThread())
+            in_thread = sync_to_async(answer, thread_sensitive=False, executor=_new_thread())
             response: Response = await in_thread(Server(async_to_sync(run).__call__, emit, loop))
             return response
 
@@ -167,7 +168,7 @@ class AsgiEndpoint:
         inherited = sessions_among([*scope.get("state", {}).values(), *copy_context().values()])
         pause = LoopPause(shared)
         checked = partial(without_outer_changes, inherited, call)
-        answered = _NewThread().submit(
+        answered = _new_thread().submit(
             copy_context().run, answer, Server(checked, emit, loop, pause.begin)
         )
         return await pause.result_of(answered)
@@ -245,15 +246,9 @@ class _TaskFactory:
         return getattr(self._create, name)
 
 
-class _NewThread(Executor):
-    """Its threads are daemons, because they cannot finish once their event loop has stopped."""
-
-    def submit(self, job: Callable[..., Any], /, *values: Any, **options: Any) -> Future[Any]:
-        outcome: Future[Any] = Future()
-        outcome.set_running_or_notify_cancel()
-        run = partial(fulfil, outcome, partial(job, *values, **options))
-        threading.Thread(target=run, name="raytx-envelope", daemon=True).start()
-        return outcome
+def _new_thread() -> DaemonPool:
+    """The thread is a daemon, because it cannot finish once its event loop has stopped."""
+    return DaemonPool("raytx-envelope")
 
 
 def _is_middleware(scope: Message) -> bool:

@@ -9,72 +9,24 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import Executor, Future
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial, wraps
-from queue import Empty, SimpleQueue
 from typing import Any, Final
 
+from raytx.lending.concurrency.daemon_pool import DaemonPool
 from raytx.lending.concurrency.forks import after_fork
-from raytx.orchestrator.rpc.late_executor import settle
 
 # A thread waits this long for another call, because SDKs keep their connections per thread.
 IDLE_S_MAX = 5.0
-
-_Job = Callable[[], None]
-
-
-class HandlerThreads(Executor):
-    """Runs each job at once, on an idle thread or a new one. The callers limit the number of jobs.
-
-    Unlike those of Python's own pool, these threads end when they are idle, and the interpreter
-    does not wait for them when it exits.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        # The inboxes of the idle threads. The newest is used first, so that the others can end.
-        self._idle: list[SimpleQueue[_Job]] = []
-
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
-        job = partial(settle, future, partial(function, *args, **kwargs))
-        with self._lock:
-            if self._idle:
-                self._idle.pop().put(job)
-                return future
-        inbox = SimpleQueue[_Job]()
-        inbox.put(job)
-        threading.Thread(
-            target=self._serve, args=(inbox,), name="raytx-calls-plain", daemon=True
-        ).start()
-        return future
-
-    def _serve(self, inbox: SimpleQueue[_Job]) -> None:
-        while job := self._next_job(inbox):
-            job()
-            del job
-            with self._lock:
-                self._idle.append(inbox)
-        close_django_connections()
-
-    def _next_job(self, inbox: SimpleQueue[_Job]) -> _Job | None:
-        try:
-            return inbox.get(timeout=IDLE_S_MAX)
-        except Empty:
-            with self._lock:
-                if not inbox.empty():
-                    return inbox.get()
-                self._idle.remove(inbox)
-                return None
-
-
-HANDLER_THREADS: Final = HandlerThreads()
-# Threads do not survive a fork.
-after_fork(HANDLER_THREADS.__init__)  # type: ignore[misc]
+# The callers limit the number of jobs.
+HANDLER_THREADS: Final = DaemonPool(
+    "raytx-calls-plain",
+    idle_s=IDLE_S_MAX,
+    on_exit=lambda: close_django_connections(),  # noqa: PLW0108 - defined below
+)
+after_fork(HANDLER_THREADS.forget_threads)
 
 
 def on_thread(handler: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:

@@ -251,7 +251,7 @@ class Lease:
         with self._changed:
             if record:
                 self._record = _json(record)
-                self._notes_replication = bool(record.later_settings.get(SETTING))
+                self._notes_replication = bool(record.all_settings.get(SETTING))
             self._run = run or self._run
             self._answered = answered
             self._changes += 1

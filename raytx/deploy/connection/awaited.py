@@ -9,12 +9,7 @@ from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.errors import unreachable_error
-from raytx.orchestrator.storage.place import (
-    DIRECTORY_SCHEMA,
-    DeploymentRecord,
-    Place,
-    split_settings,
-)
+from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import this_process
 
 
@@ -76,7 +71,7 @@ def _record_without_run(app_path: str) -> DeploymentRecord:
         run="",
         app=app_path,
         app_path=[],
-        **split_settings(settings),
+        settings=settings.model_dump(mode="json"),
         owner=this_process(),
         keeper=True,
         services=[],

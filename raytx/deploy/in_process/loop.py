@@ -12,17 +12,15 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection
-from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from queue import SimpleQueue
 from typing import Any
 
 import uvloop
 
+from raytx.lending.concurrency.daemon_pool import DaemonPool
 from raytx.orchestrator.app_code.threads import has_debugger, is_in_debugger
-from raytx.orchestrator.rpc.late_executor import settle
 from raytx.orchestrator.runtime.actor import ActorEnded as ActorEnded
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 
@@ -60,12 +58,12 @@ class SharedLoop(uvloop.Loop):
     def __init__(self, clock: DebuggerClock, context: Context) -> None:
         super().__init__()
         self.now_s = clock.now_s
-        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self.workers = DaemonPool("raytx-worker", WORKERS, idle_s=None)
         super().set_exception_handler(self._uncaught)
-        self.thread = _start("raytx-actors", context, self._serve)
-        # Python's own executors refuse work once the main thread has returned, although the
-        # program's other threads and its exit handlers may still use the deployment.
-        self.workers = [_start("raytx-worker", context, self._work) for _ in range(WORKERS)]
+        self.thread = threading.Thread(
+            target=context.copy().run, args=(self._serve,), name="raytx-actors", daemon=True
+        )
+        self.thread.start()
 
     def time(self) -> float:
         return self.now_s()
@@ -89,8 +87,7 @@ class SharedLoop(uvloop.Loop):
         return timer
 
     def run_in_executor(self, _executor: Any, function: Any, *args: Any) -> Any:  # type: ignore[override]
-        future: Future[Any] = Future()
-        self._jobs.put(partial(copy_context().run, settle, future, partial(function, *args)))
+        future = self.workers.submit(copy_context().run, _between_forks, function, *args)
         return asyncio.wrap_future(future, loop=self)
 
     def set_exception_handler(self, handler: Any) -> None:
@@ -105,8 +102,7 @@ class SharedLoop(uvloop.Loop):
 
     def finish(self) -> None:
         """Ask the threads to exit. This method may be called from any thread."""
-        for _ in self.workers:
-            self._jobs.put(None)
+        self.workers.shutdown()
         self.call_soon_threadsafe(self.stop)
 
     def _serve(self) -> None:
@@ -118,11 +114,6 @@ class SharedLoop(uvloop.Loop):
                 break
         del FORK_GATE.loops[threading.current_thread()]
         self.close()
-
-    def _work(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            with FORK_GATE:
-                job()
 
     def _uncaught(self, loop: Any, context: dict[str, Any]) -> None:
         task = context.get("future") or context.get("task")
@@ -168,10 +159,9 @@ class _Timer:
         return self._due_s
 
 
-def _start(name: str, context: Context, work: Callable[[], None]) -> threading.Thread:
-    thread = threading.Thread(target=context.copy().run, args=(work,), name=name, daemon=True)
-    thread.start()
-    return thread
+def _between_forks(function: Callable[..., Any], *arguments: Any) -> Any:
+    with FORK_GATE:
+        return function(*arguments)
 
 
 class DebuggerClock:

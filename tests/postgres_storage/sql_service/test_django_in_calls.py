@@ -14,6 +14,7 @@ from polling import async_until
 from raytx.actors.runtime.handlers import handler_threads
 from raytx.actors.runtime.handlers.handler_threads import on_thread
 from raytx.actors.runtime.providers.thread_jobs import JOBS, ThreadJobs, track_jobs
+from raytx.lending.concurrency.daemon_pool import DaemonPool
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Command, Kind
 
@@ -61,8 +62,11 @@ WAYS = {
 @pytest.mark.parametrize(("way", "age_s"), [("plain", 0), ("plain", None), ("to_thread", 0)])
 async def test_no_connection_outlives_the_calls(admin, monkeypatch, way, age_s):
     monkeypatch.setitem(connections.settings["west"], "CONN_MAX_AGE", age_s)
-    monkeypatch.setattr(handler_threads, "IDLE_S_MAX", 0.1 if age_s is None else 5)
-    monkeypatch.setattr(handler_threads, "HANDLER_THREADS", handler_threads.HandlerThreads())
+    idle_s = 0.1 if age_s is None else 5
+    threads = DaemonPool(
+        "raytx-calls-plain", idle_s=idle_s, on_exit=handler_threads.close_django_connections
+    )
+    monkeypatch.setattr(handler_threads, "HANDLER_THREADS", threads)
     begin_call()
     together = threading.Barrier(4)
     pids = await asyncio.gather(*(WAYS[way](together) for _ in range(4)))

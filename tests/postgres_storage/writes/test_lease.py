@@ -21,7 +21,7 @@ from raytx.loadgen.load_plan import app_for
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord, split_settings, stopped
+from raytx.orchestrator.storage.place import DeploymentRecord, stopped
 from raytx.orchestrator.storage.postgres import lease as leases
 from raytx.orchestrator.storage.postgres.lease import Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
@@ -198,7 +198,7 @@ def test_a_second_supervisor_must_match_the_running_app_and_settings(place) -> N
 
 def test_a_second_supervisor_also_compares_settings_of_later_releases(place) -> None:
     settings = Settings(apply_wait_ms=1_234)
-    running = replace(RECORD, **split_settings(settings))
+    running = replace(RECORD, settings=settings.model_dump(mode="json"))
     refuse_other_options(place, running, RECORD.app, settings)
     with pytest.raises(DefiniteError, match="apply_wait_ms: "):
         refuse_other_options(place, running, RECORD.app, Settings())

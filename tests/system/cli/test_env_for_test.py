@@ -168,7 +168,7 @@ def test_an_app_that_chooses_its_fake_by_an_unset_variable_keeps_it():
         ("handler", "os.environ['CARD_KEY']"),
         ("on_import", "key = os.getenv('CARD_KEY')\nlen(key)"),
         ("on_import", "if not os.getenv('CARD_KEY'):\n    raise SystemExit(3)"),
-        ("on_import", "if not os.getenv('CARD_KEY'):\n    App(flows=[buy], edition=1)"),
+        ("on_import", "if not os.getenv('CARD_KEY'):\n    App(flows=[buy], allow=1)"),
     ],
 )
 def test_an_app_that_needs_a_variable_is_tested_again_and_gets_one_report(place, code):

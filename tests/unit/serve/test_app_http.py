@@ -175,10 +175,7 @@ def test_wrong_options_are_refused(client, options, says):
 
 @pytest.mark.parametrize(
     ("method", "address", "remedy"),
-    [
-        ("POST", "/v1/sagas/place_order/transactions", "write `/v1/flows/`"),
-        ("GET", "/v1/transactions/search?saga=place_order", "write flow"),
-    ],
+    [("GET", "/v1/transactions/search?saga=place_order", "write flow")],
 )
 async def test_a_removed_address_names_its_replacement(client, method, address, remedy):
     answer = await caller(client).request(method, address)

@@ -8,7 +8,6 @@ from pydantic import RootModel
 
 from hazard_modes import HazardMode, check_refusal
 from raytx import App, DatabaseService, DefiniteError, Flow, RateLimit, SerializableService, State
-from raytx.orchestrator.application.app import rules_of
 from raytx.testing import check_service, with_fakes
 from raytx.testing.fakes import in_memory
 
@@ -50,19 +49,6 @@ flow = Flow(name="sell", input=RootModel[int], run=sell, services=[till])
 def test_an_invalid_value_is_named(field, value, words):
     with pytest.raises(DefiniteError, match=f"E_CONFIG: {field}: .*{words}"):
         App([till], [flow], **{field: value})
-
-
-@pytest.mark.filterwarnings("error")
-def test_the_keyword_edition_is_accepted_without_effect(caplog):
-    app = App([till], [flow], edition=2027)
-    assert rules_of(app, "till") == rules_of(App([till], [flow]), "till")
-    assert caplog.records == []
-
-
-@pytest.mark.parametrize("value", [2026, 2028, "2027", "latest", True, 0])
-def test_any_other_edition_is_an_error(value):
-    with pytest.raises(DefiniteError, match="E_CONFIG: edition: "):
-        App([till], [flow], edition=value)
 
 
 @pytest.mark.parametrize("mode", HazardMode)

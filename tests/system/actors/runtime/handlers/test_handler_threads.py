@@ -148,7 +148,7 @@ def test_plain_handlers_overlap_where_they_sleep(lock, charges):
 
 
 def test_a_burst_gets_a_thread_for_each_call_and_idle_threads_end(raytx_connect, monkeypatch):
-    monkeypatch.setattr(handler_threads, "IDLE_S_MAX", 0.05)
+    monkeypatch.setattr(handler_threads.HANDLER_THREADS, "idle_s", 0.05)
     # A quarter of the slots is kept for commits and rollbacks.
     orders = Settings().outside_calls_max * 3 // 4
     together = threading.Barrier(orders)
