@@ -15,6 +15,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.transport import call_until_answered
 from raytx.orchestrator.shard.log_load import LoadPort
 from raytx.orchestrator.shard.relay import is_temporary
+from raytx.orchestrator.transaction_log.logged_batch import outcome_of_child, outcome_of_earlier
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.wire.batches import BATCH_SERVICE, CHECK, COUNT, LEFT_OUT, START_REST
 from raytx.orchestrator.wire.identities import child_identity
@@ -30,7 +31,7 @@ from raytx.orchestrator.wire.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.wire.receipt_names import name_without_id
-from raytx.orchestrator.wire.records import Begun, StoredTransaction
+from raytx.orchestrator.wire.records import Begun
 from raytx.orchestrator.wire.sends import StartStep
 
 # How many children are submitted, or looked up, before other work gets a chance.
@@ -132,7 +133,7 @@ class BatchSteps:
     async def _look_up(self, step: _Step) -> None:
         positions = {step.batch.keys[one]: one for one in step.left[:LOOKUPS_AT_ONCE]}
         found = await call_until_answered(lambda: self._log.load([*positions], [], is_brief=True))
-        outcome_of = _outcome_of_earlier if step.command.operation == CHECK else outcome_of_child
+        outcome_of = outcome_of_earlier if step.command.operation == CHECK else outcome_of_child
         for one in found:
             if (code := outcome_of(one)) is not None:
                 key = one.key if isinstance(one, SpentKey) else one.begun.key
@@ -170,12 +171,6 @@ class BatchSteps:
         asyncio.get_running_loop().call_soon(self._receive, [reply])
 
 
-def _outcome_of_earlier(found: StoredTransaction | SpentKey) -> str:
-    """A key that was only cancelled has no flow, and its child counts as cancelled."""
-    is_cancelled = isinstance(found, StoredTransaction) and not found.begun.saga
-    return ErrorCode.CANCELLED if is_cancelled else ErrorCode.KEY_USED
-
-
 def _request_of(step: _Step, position: int) -> SubmitRequest:
     """A child gets the identity that `Tx.start` would have given it in the batch's parent."""
     begun = step.begun
@@ -191,13 +186,3 @@ def _request_of(step: _Step, position: int) -> SubmitRequest:
         begun.transaction, BATCH_SERVICE, step.command.traceparent, identity, receipt_name=name
     )
     return SubmitRequest(0, start.key, start.saga, start.input, duration_ms=0, origin=origin)
-
-
-def outcome_of_child(found: StoredTransaction | SpentKey) -> str | None:
-    """Return the code of an abort, "" for a commit, or None until the decision is applied."""
-    if isinstance(found, SpentKey):
-        return found.code
-    # A deferred transaction has only after-commit steps left, which wait for an outage to end.
-    if found.decided is None or not (found.ended_ms or found.deferral):
-        return None
-    return found.decided.code

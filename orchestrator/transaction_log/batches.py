@@ -7,7 +7,12 @@ from typing import Final
 
 from raytx.orchestrator.definitions.batch import BatchProgress
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.transaction_log.logged_batch import LoggedBatch, is_readable_batch
+from raytx.orchestrator.transaction_log.logged_batch import (
+    LoggedBatch,
+    is_readable_batch,
+    outcome_of_child,
+    outcome_of_earlier,
+)
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.batches import batch_key
@@ -50,25 +55,21 @@ class BatchChildren:
 
     def _look_up(self, log: LogReader, positions: list[int]) -> None:
         keys = {self.logged.batch.keys[position]: position for position in positions}
-        bound = log.bound_to([*keys])
-        summaries = log.summaries([*bound.values()])
+        bound = {one.begun.key: one for one in log.load([*keys], [], is_brief=True)}
         spent = log.spent_keys([key for key in keys if key not in bound])
+        still_open = []
         for key, position in keys.items():
-            child = summaries.get(bound.get(key, ""))
-            if child is None and key not in spent:
+            child = bound.get(key) or spent.get(key)
+            if child is None:
                 self._note_unstarted(key, position)
             elif position not in self.logged.submitted:
-                # A key that was only cancelled has no flow.
-                is_cancelled = child is not None and not child.saga
-                self.outcomes[position] = (
-                    ErrorCode.CANCELLED if is_cancelled else ErrorCode.KEY_USED
-                )
-            elif child is None:
-                self.outcomes[position] = spent[key].code
-            elif child.ended_ms or (child.decided_ms and child.sleeping):
-                self.outcomes[position] = child.code
+                self.outcomes[position] = outcome_of_earlier(child)
+            elif (code := outcome_of_child(child)) is not None:
+                self.outcomes[position] = code
             else:
-                self.open.append(child)
+                still_open.append(bound[key].begun.transaction)
+        summaries = log.summaries(still_open)
+        self.open.extend(summaries[child] for child in still_open if child in summaries)
 
     def _note_unstarted(self, key: str, position: int) -> None:
         if self.logged.is_cancelled:

@@ -10,6 +10,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.wire.batches import CHECK, LEFT_OUT, START, START_REST
 from raytx.orchestrator.wire.erasure import ERASED
+from raytx.orchestrator.wire.log_messages import SpentKey
 from raytx.orchestrator.wire.records import Decision, StoredTransaction
 
 
@@ -69,3 +70,19 @@ class LoggedBatch:
 
 def is_readable_batch(stored: StoredTransaction) -> bool:
     return stored.begun.is_batch and stored.begun.input != ERASED
+
+
+def outcome_of_earlier(found: StoredTransaction | SpentKey) -> str:
+    """A key that was only cancelled has no flow, and its child counts as cancelled."""
+    is_cancelled = isinstance(found, StoredTransaction) and not found.begun.saga
+    return ErrorCode.CANCELLED if is_cancelled else ErrorCode.KEY_USED
+
+
+def outcome_of_child(found: StoredTransaction | SpentKey) -> str | None:
+    """Return the code of an abort, "" for a commit, or None until the decision is applied."""
+    if isinstance(found, SpentKey):
+        return found.code
+    # A deferred transaction has only after-commit steps left, which wait for an outage to end.
+    if found.decided is None or not (found.ended_ms or found.deferral):
+        return None
+    return found.decided.code

@@ -185,6 +185,11 @@ def actor_names(record: DeploymentRecord) -> list[str]:
     return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
 
 
+def has_same_actors(running: DeploymentRecord, planned: DeploymentRecord) -> bool:
+    """Whether a supervisor may adopt a run. The actors of two releases cannot work together."""
+    return running.release == planned.release and actor_names(running) == actor_names(planned)
+
+
 def actor_named(record: DeploymentRecord, name: str) -> str:
     """Complete an actor's name, which may lack `service-`, or raise E_INVALID_INPUT."""
     names = actor_names(record)

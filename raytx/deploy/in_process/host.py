@@ -23,13 +23,18 @@ from raytx.deploy.check.obstacles import refuse
 from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
 from raytx.deploy.connection.app_choice import path_to_record, refuse_unclear_decimals
 from raytx.deploy.databases.open_votes import finish_votes
-from raytx.deploy.databases.own_databases import refuse_connected_original
-from raytx.deploy.databases.unexplained_receipts import notice_restore
 from raytx.deploy.in_process.actor_group import ActorGroup
 from raytx.deploy.in_process.loaded_code import imported_files, loaded_definitions
 from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.deploy.input_rules import decimal_context_of
-from raytx.deploy.launch import Supervision, check_settings, launches_of, new_record, prepare_place
+from raytx.deploy.launch import (
+    Supervision,
+    check_settings,
+    launches_of,
+    new_record,
+    open_stores,
+    prepare_place,
+)
 from raytx.deploy.processes.leftovers import (
     clean_up,
     may_still_be_connected,
@@ -193,9 +198,7 @@ class Host:
         warnings += code.warnings if code else []
         definitions = self._checked_definitions(code)
         is_takeover = may_still_be_connected(place, clean_up(place))
-        manifest = place.create_stores(app.by_service)
-        refuse_connected_original(place, app, is_takeover=is_takeover)
-        notice_restore(place, app)
+        manifest = open_stores(place, app, is_takeover=is_takeover)
         settings = settings or make_settings(**inherited_settings(last))
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)

@@ -14,9 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raytx.deploy.check.check_process import check_deploy
-from raytx.deploy.databases.own_databases import refuse_connected_original
-from raytx.deploy.databases.unexplained_receipts import notice_restore
-from raytx.deploy.launch import Supervision, check_opening, new_record
+from raytx.deploy.launch import Supervision, check_opening, new_record, open_stores
 from raytx.deploy.processes.leftovers import (
     clean_up,
     may_be_of_original,
@@ -257,9 +255,9 @@ def start_deployment(
         lock = _take(place, lock, supervision, undo, progress)
         check()
         last, until_removed = _clean_up_last_run(place, undo)
-        manifest = place.create_stores(app.by_service, progress)
-        refuse_connected_original(place, app, is_takeover=may_still_be_connected(place, last))
-        notice_restore(place, app)
+        manifest = open_stores(
+            place, app, progress, is_takeover=may_still_be_connected(place, last)
+        )
         settings = settings or make_settings(**place.settings())
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
         if is_outdated(place):
