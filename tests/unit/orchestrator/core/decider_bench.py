@@ -48,7 +48,7 @@ class DeciderBench(FlowBench):
 
     @property
     def fences(self):
-        return [one for one in self.sent if one.kind is StepKind.FENCE_OFF]
+        return [one for one in self.sent if one.step_kind is StepKind.FENCE_OFF]
 
     @property
     def decisions(self):

@@ -257,6 +257,7 @@ class FlowBench:
                 core.check()
             if self.spans is not None:
                 self.spans.applied(effects)
+            self._observe(effects)
             self.answers |= {caller.number: outcome for caller, outcome in effects.outcomes}
             self.events += effects.log_events
             self._queue += effects.records
@@ -277,6 +278,9 @@ class FlowBench:
                 waiting.append(core.wake(self.log.due(effects.due), now_ms))
             if self._queue and not self.is_log_stopped and not waiting:
                 waiting.append(self._append())
+
+    def _observe(self, effects: Effects) -> None:
+        """Look at the effects before they are carried out."""
 
     def _is_silent(self, command: Command) -> bool:
         return command.step in self.silent
