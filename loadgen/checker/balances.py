@@ -195,7 +195,7 @@ class Expected:
         data = self._input(begun)
         if data is None:
             # A key that was cancelled before its submit arrived has no flow.
-            self.unknown_flows |= {begun.saga} - {""}
+            self.unknown_flows |= {begun.flow} - {""}
             return
         if begun.key in self._asked and isinstance(data, _Order):
             self.amounts[begun.key] = data.amount_minor
@@ -226,10 +226,10 @@ class Expected:
         self._returns.clear()
 
     def _input(self, begun: Begun) -> _Input | None:
-        if begun.saga not in self._flows:
+        if begun.flow not in self._flows:
             return None
         data: _Input = msgspec.msgpack.decode(
-            without_notes(begun.input), type=self._flows[begun.saga]
+            without_notes(begun.input), type=self._flows[begun.flow]
         )
         # Since the flows' second version, a line may be a discount or a fee instead of goods.
         if isinstance(data, _Order) and begun.version > 1:

@@ -284,7 +284,7 @@ class _Reading:
             return
         self._check_identity(record)
         # Intern the strings to save memory.
-        flow = sys.intern(record.saga)
+        flow = sys.intern(record.flow)
         business_key = record.key if record.business_key == record.key else record.business_key
         logged = Logged(transaction, record.key, flow, business_key, stored.at_ms)
         logged.flow = FlowFacts() if record.is_flow else None

@@ -396,10 +396,10 @@ def describe_children(place: Place, run: str) -> list[str]:
     endings = defaultdict[str, Counter[str]](Counter)
     bugs: dict[str, str] = {}
     for child in _descendants(place, run):
-        endings[child.saga][_ending(child)] += 1
+        endings[child.flow][_ending(child)] += 1
         cause = child.parked_steps[0] if child.parked_steps else child
         if abort_kind(cause.code, cause.message) is AbortKind.BUG:
-            bugs.setdefault(child.saga, f"; {child.key} failed: {cause.message}")
+            bugs.setdefault(child.flow, f"; {child.key} failed: {cause.message}")
     return [
         f"children in flow {flow}: "
         + ", ".join(f"{count:,} {ending}" for ending, count in sorted(counts.items()))

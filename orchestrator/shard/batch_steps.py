@@ -185,4 +185,4 @@ def _request_of(step: _Step, position: int) -> SubmitRequest:
     origin = Parent(
         begun.transaction, BATCH_SERVICE, step.command.traceparent, identity, receipt_name=name
     )
-    return SubmitRequest(0, start.key, start.saga, start.input, duration_ms=0, origin=origin)
+    return SubmitRequest(0, start.key, start.flow, start.input, duration_ms=0, origin=origin)

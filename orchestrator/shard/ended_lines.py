@@ -22,7 +22,7 @@ def ended_line(ending: EndedTransaction) -> dict[str, Any]:
     decided = ending.decided
     return {
         "transaction": decided.transaction,
-        "flow": begun.saga if begun else "",
+        "flow": begun.flow if begun else "",
         "status": "ABORTED" if decided.decision is _ABORT else "COMMITTED",
         "code": decided.code and redact(decided.code),
         # The wall clock may have been set back.

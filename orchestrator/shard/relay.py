@@ -170,7 +170,7 @@ def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedR
         own_identity = command.identity or parent.transaction
         # The key of `then` may contain the id of the batch's parent, which a restore changes.
         named = msgspec.structs.replace(step, key="") if step.ends_batch else step
-        is_cancelled = step.saga == command.cancelled_series
+        is_cancelled = step.flow == command.cancelled_series
         parent = msgspec.structs.replace(
             parent,
             identity=child_identity(parent.transaction, own_identity, named),
@@ -182,7 +182,7 @@ def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedR
         return SubmitRequest(
             number,
             step.key,
-            step.saga,
+            step.flow,
             step.input,
             duration_ms=0,
             origin=parent,

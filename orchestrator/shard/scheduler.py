@@ -206,7 +206,7 @@ class Scheduler:
         origin = Tick(schedule.name, tick_ms, identity)
         answer = await self._relay.submit(
             SubmitRequest(
-                number=0, key=key, saga=self._flow.name, input=payload, duration_ms=0, origin=origin
+                number=0, key=key, flow=self._flow.name, input=payload, duration_ms=0, origin=origin
             )
         )
         if answer.status is OutcomeStatus.ACCEPTED:

@@ -113,7 +113,7 @@ class _Traced:
             begun.began_ms * 1_000_000,
             {
                 "raytx.transaction": begun.transaction,
-                "raytx.saga": begun.saga,
+                "raytx.saga": begun.flow,
                 "raytx.saga_version": begun.version,
             },
         )
@@ -137,7 +137,7 @@ class _Traced:
                 began_ns,
                 {
                     "raytx.transaction": self.begun.transaction,
-                    "raytx.saga": self.begun.saga,
+                    "raytx.saga": self.begun.flow,
                     "raytx.service": service,
                     "raytx.step": name,
                 },
@@ -285,7 +285,7 @@ class ShardSpans:
             del self.open[transaction]
 
     def _rooted(self, request: SubmitRequest) -> SubmitRequest:
-        new = self._tracer.new_trace(request.saga, {"raytx.saga": request.saga})
+        new = self._tracer.new_trace(request.flow, {"raytx.saga": request.flow})
         return msgspec.structs.replace(request, traceparent=str(new))
 
     def _follow(self, begun: Begun, *, recovered: bool) -> _Traced | None:
@@ -319,7 +319,7 @@ class ShardSpans:
         span = self._tracer.start(
             f"{command.kind.name.lower()} {command.step}",
             place,
-            {**_of_command(command), "raytx.saga": traced.begun.saga, "raytx.service": service},
+            {**_of_command(command), "raytx.saga": traced.begun.flow, "raytx.service": service},
             kind=SpanKind.CLIENT,
         )
         traced.attempts[command.step] = (command.kind, command.attempt, span)
@@ -401,7 +401,7 @@ class ShardSpans:
         for name, step in traced.steps.items():
             self._attempt_ended(traced, name, UNANSWERED, code="")
             self._tracer.write(step.whole(name, below, span_id_of(transaction, name)))
-        whole = root.whole(traced.begun.saga, traced.under, span_id_of(transaction))
+        whole = root.whole(traced.begun.flow, traced.under, span_id_of(transaction))
         origin = traced.begun.origin
         cause = parse(origin.traceparent) if isinstance(origin, Parent) else None
         self._tracer.write(whole._replace(cause=cause))

@@ -45,7 +45,7 @@ class WaitingSubmits:
             return
         flows = self._flows
         self._keys.update(
-            submit.key for submit in batch.submits if flows is None or submit.saga in flows
+            submit.key for submit in batch.submits if flows is None or submit.flow in flows
         )
         # A request about a waiting key must not overtake the submit, or the key would be unknown.
         passed = self._part(batch, waits=False)

@@ -74,7 +74,7 @@ def is_readable_batch(stored: StoredTransaction) -> bool:
 
 def outcome_of_earlier(found: StoredTransaction | SpentKey) -> str:
     """A key that was only cancelled has no flow, and its child counts as cancelled."""
-    is_cancelled = isinstance(found, StoredTransaction) and not found.begun.saga
+    is_cancelled = isinstance(found, StoredTransaction) and not found.begun.flow
     return ErrorCode.CANCELLED if is_cancelled else ErrorCode.KEY_USED
 
 

@@ -77,7 +77,7 @@ class SleeperCounts:
             if txn in queues:
                 counts[queues[txn], before[txn].begun.version] -= 1
             elif (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:
-                counts[one.begun.saga, one.begun.version] -= 1
+                counts[one.begun.flow, one.begun.version] -= 1
         self.counts = dict(counts)
         self._is_saved = False
 

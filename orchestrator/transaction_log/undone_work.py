@@ -75,7 +75,7 @@ class UndoneWork:
         distances = {
             place: (undone.at_ms < decided.at_ms, abs(undone.at_ms - decided.at_ms))
             for place, undone in enumerate(self._entries)
-            if (undone.name, undone.code) == (begun.saga, decided.code)
+            if (undone.name, undone.code) == (begun.flow, decided.code)
             and abs(undone.at_ms // HOUR_MS - decided.at_ms // HOUR_MS) <= 1
         }
         if distances and begun.has_no_caller:

@@ -73,7 +73,7 @@ def child_identity(parent_id: str, parent_identity: str, start: StartStep) -> st
     """
     key = start.key.replace(parent_id, parent_identity)
     return _identity(
-        _inherited(parent_identity), "child", parent_identity, start.saga, key, start.earlier_starts
+        _inherited(parent_identity), "child", parent_identity, start.flow, key, start.earlier_starts
     )
 
 

@@ -10,7 +10,7 @@ from raytx.orchestrator.wire.messages import Wire
 
 class StartStep(Wire, frozen=True, tag="start"):
     key: str
-    saga: str
+    flow: str
     input: bytes
     # If this is not 0, the transaction sleeps until this time, in Unix ms.
     at_ms: int = 0
@@ -21,7 +21,7 @@ class StartStep(Wire, frozen=True, tag="start"):
 
     @property
     def is_batch(self) -> bool:
-        return self.saga == BATCH_FLOW
+        return self.flow == BATCH_FLOW
 
 
 class SignalStep(Wire, frozen=True, tag="signal"):

@@ -24,29 +24,19 @@ class ActionResult(msgspec.Struct, frozen=True):
     """
 
     transaction: str
-    saga: str
+    flow: str = msgspec.field(name="saga")
     state: str
     done: ActionStatus
     code: str = ""
     message: str = ""
 
-    @property
-    def flow(self) -> str:
-        """The name of the transaction's flow."""
-        return self.saga
-
 
 class Selected(msgspec.Struct, frozen=True):
     transaction: str
-    saga: str
+    flow: str = msgspec.field(name="saga")
     state: str
     # Whether the transaction is a flow that waits for an event or a timer.
     sleeping: bool = False
 
-    @property
-    def flow(self) -> str:
-        """The name of the transaction's flow."""
-        return self.saga
-
     def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
-        return ActionResult(self.transaction, self.saga, self.state, done, str(code), message)
+        return ActionResult(self.transaction, self.flow, self.state, done, str(code), message)

@@ -59,7 +59,7 @@ def grouped(results: Iterable[RedriveResult]) -> list[ResultGroup]:
     """Sum up the results of a redrive, the largest group first."""
     groups: dict[tuple[str, ...], ResultGroup] = {}
     for one in results:
-        kind = one.saga, one.done, one.code, one.message
+        kind = one.flow, one.done, one.code, one.message
         size, example = groups.get(kind, (0, one))
         groups[kind] = ResultGroup(size + 1, example)
     return sorted(groups.values(), key=lambda group: -group.size)
@@ -78,7 +78,7 @@ def newest_matches(log: LogReader, query: TransactionQuery) -> list[Selected]:
     while page := list(islice(matches, BATCH)):
         bound = log.bound_to([match.key for match in page])
         found += [
-            Selected(match.transaction, match.saga, match.state)
+            Selected(match.transaction, match.flow, match.state)
             for match in page
             if bound.get(match.key) == match.transaction and PARENT_LABEL not in match.labels
         ]
@@ -94,7 +94,7 @@ def redriven_after(log: LogReader, query: TransactionQuery, act_number: int) -> 
         for match in page:
             acts = log.acts(match.transaction, limit=-1) if match.transaction in attempts else []
             if successor([stored.act for stored in acts if stored.number > act_number]):
-                selected = Selected(match.transaction, match.saga, match.state)
+                selected = Selected(match.transaction, match.flow, match.state)
                 found.append(_already_redriven(selected, attempts[match.transaction]))
     return found
 
@@ -258,4 +258,4 @@ def _refused(match: Selected, code: str, message: str) -> RedriveResult:
 
 
 def _result(match: Selected, done: ActionStatus, code: str, message: str) -> RedriveResult:
-    return RedriveResult(match.transaction, match.saga, match.state, done, str(code), message)
+    return RedriveResult(match.transaction, match.flow, match.state, done, str(code), message)

@@ -472,9 +472,11 @@ def _action_json(stored: StoredAct) -> dict[str, Any]:
         "act": act.kind.name.lower(),
         "who": redact(act.who),
         "reason": redact(act.reason),
-        **{
-            name: getattr(act, name) for name in ("at_ms", "transaction", "step", "saga", "service")
-        },
+        "at_ms": act.at_ms,
+        "transaction": act.transaction,
+        "step": act.step,
+        "saga": act.flow,
+        "service": act.service,
         **({"schedule": act.schedule} if act.schedule else {}),
         **({"redriven_as": act.redriven_as} if act.redriven_as else {}),
         **({"version": act.version} if act.version else {}),
@@ -507,7 +509,7 @@ def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
         message, _, advice = redact(action.message).partition("\n")
         notes += [Text(f"{action.transaction}:\n{complete_commands(advice)}")] if advice else []
         table.add_row(
-            *map(Text, (action.transaction, action.saga, action.state, done, action.code, message))
+            *map(Text, (action.transaction, action.flow, action.state, done, action.code, message))
         )
     text = Group(table, *notes) if results else "no matching transactions"
     print_result(results_json(results), text, as_json=as_json)

@@ -101,7 +101,7 @@ def _run(
 def _table(results: list[RedriveResult]) -> Table:
     table = make_table("transaction", "flow", "result", "new attempt", "code", "message")
     for one in results:
-        cells = one.saga, one.done.replace("_", " "), one.redriven_as, one.code, redact(one.message)
+        cells = one.flow, one.done.replace("_", " "), one.redriven_as, one.code, redact(one.message)
         table.add_row(*map(Text, (one.transaction, *cells)))
     return table
 
@@ -109,6 +109,6 @@ def _table(results: list[RedriveResult]) -> Table:
 def _summary(results: list[RedriveResult]) -> Table:
     table = make_table("count", "flow", "result", "for example", "code", "message")
     for size, one in grouped(results):
-        cells = one.saga, one.done.replace("_", " "), one.transaction, one.code, redact(one.message)
+        cells = one.flow, one.done.replace("_", " "), one.transaction, one.code, redact(one.message)
         table.add_row(*map(Text, (f"{size:,}", *cells)))
     return table

@@ -233,7 +233,7 @@ def _without_keys(actor: SentStatus) -> SentStatus:
 
 def _pins_json(observed: Observed) -> list[dict[str, Any]]:
     return [
-        {"saga": pin.saga, "version": pin.version, "at_ms": pin.at_ms}
+        {"saga": pin.flow, "version": pin.version, "at_ms": pin.at_ms}
         | {"who": redact(pin.who), "reason": redact(pin.reason)}
         for pin in observed.pins
     ]
@@ -242,7 +242,7 @@ def _pins_json(observed: Observed) -> list[dict[str, Any]]:
 def _pauses_json(place: Place) -> list[dict[str, Any]]:
     with open_log(place) as log:
         return [
-            {"saga": pause.saga, "service": pause.service, "at_ms": pause.at_ms}
+            {"saga": pause.flow, "service": pause.service, "at_ms": pause.at_ms}
             | {"who": redact(pause.who), "reason": redact(pause.reason)}
             for pause in log.pauses().paused
         ]

@@ -201,11 +201,11 @@ def _summary_json(one: TransactionSummary) -> dict[str, Any]:
 
 def _flow(row: TransactionSummary, *, is_wide: bool) -> str:
     # A key that was cancelled before it was submitted has no flow.
-    if not row.saga:
+    if not row.flow:
         return "-"
     if is_wide or row.version > 1:
-        return f"{row.saga} v{row.version}"
-    return row.saga
+        return f"{row.flow} v{row.version}"
+    return row.flow
 
 
 def _state(one: TransactionSummary) -> Text:

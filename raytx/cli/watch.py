@@ -70,7 +70,7 @@ def _print_change(change: Change, *, as_json: bool) -> None:
     record, summary = change
     transaction = {
         "transaction": summary.transaction,
-        "saga": summary.saga,
+        "saga": summary.flow,
         "business_key": as_written(summary.business_key),
         "sequence": record.sequence,
     }

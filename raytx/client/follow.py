@@ -470,7 +470,7 @@ def _deliver(handle: Pending[Any], goal: _Goal, message: OutcomeMessage) -> None
 
 def _until_accepted(request: Request, number: int) -> LookupRequest:
     if isinstance(request, SubmitRequest):
-        fingerprint = input_fingerprint(request.saga, request.input)
+        fingerprint = input_fingerprint(request.flow, request.input)
         return LookupRequest(number, request.key, fingerprint=fingerprint, until=Until.ACCEPTED)
     key = "" if isinstance(request, ActRequest) else request.key
     return LookupRequest(number, key, request.transaction, until=Until.ACCEPTED)

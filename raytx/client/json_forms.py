@@ -98,13 +98,13 @@ def json_commit(app: App, commit: FeedCommit, styles: JsonStyles = NO_STYLES) ->
     is_erased = commit.is_erased
     records = FlowRecords(list(commit.stages)) if begun.is_flow else None
     stored = StoredTransaction(begun, TransactionState.COMMITTED, decided, flow=records)
-    values = _Values(app, begun.saga, begun.transaction, stored, styles, redacted=False)
+    values = _Values(app, begun.flow, begun.transaction, stored, styles, redacted=False)
     value = decided.flow.value if decided.flow and not is_erased else b""
     return {
         "position": str(commit.position),
         "transaction": begun.transaction,
         "key": begun.key,
-        "saga": begun.saga,
+        "saga": begun.flow,
         "version": begun.version,
         "at": iso(decided.at_ms),
         "labels": {} if is_erased else dict(begun.labels),
@@ -125,7 +125,7 @@ def json_returned(app: App, stored: StoredTransaction, styles: JsonStyles = NO_S
     assert stored.decided is not None
     assert stored.decided.flow is not None
     begun = stored.begun
-    values = _Values(app, begun.saga, begun.transaction, stored, styles, redacted=False)
+    values = _Values(app, begun.flow, begun.transaction, stored, styles, redacted=False)
     return values.returned(stored.decided.flow.value)
 
 
@@ -265,7 +265,7 @@ class _Values:
         return {"reformatted": self._reformatted} if self._reformatted else {}
 
     def _of_flow(self, part: str, models: Iterable[_Model], payload: bytes) -> Any:
-        source = flow_source(self._begun.saga, self._begun.version, part) if self._begun else ""
+        source = flow_source(self._begun.flow, self._begun.version, part) if self._begun else ""
         return self._convert(part, source, models, payload)
 
     def _convert(self, name: str, source: str, models: Iterable[_Model], payload: bytes) -> Any:
@@ -302,7 +302,7 @@ def _candidates(app: App, name: str, stored: StoredTransaction | None) -> list[D
 
     The transaction's own version comes first if it is known, followed by the others, newest first.
     """
-    name, version = (name, None) if stored is None else (stored.begun.saga, stored.begun.version)
+    name, version = (name, None) if stored is None else (stored.begun.flow, stored.begun.version)
     found = [flow for flow in app.flows if name in ("", flow.name)]
     return sorted(found, key=lambda flow: (flow.version != version, -flow.version))
 

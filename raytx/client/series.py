@@ -115,14 +115,14 @@ def successors(place: Place, transaction: str) -> list[str] | None:
             continue
         if send.is_batch and send.input != ERASED:
             batches.append(send)
-        if send.saga != stored.begun.saga:
+        if send.flow != stored.begun.flow:
             continue
         if step.name in targets:
             found.append(newest_attempt(place, targets[step.name]))
         elif stored.state is TransactionState.COMMITTING and step.name not in given_up:
             return None
     if not found:
-        _refuse_then(stored.begun.saga, batches)
+        _refuse_then(stored.begun.flow, batches)
     return found
 
 
@@ -160,7 +160,7 @@ def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
     if spent is not None:
         raise DefiniteError(ErrorCode.KEY_SPENT, f"{spent.describe()}. Its {_MAY_CONTINUE}")
     # A key that was cancelled in advance has no flow.
-    if stored is None or not stored.begun.saga:
+    if stored is None or not stored.begun.flow:
         message = f"{key or transaction} is unknown or has expired, so its {_MAY_CONTINUE}"
         raise DefiniteError(ErrorCode.UNKNOWN, message)
     return stored

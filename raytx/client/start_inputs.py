@@ -98,7 +98,7 @@ class StartInput:
                 stored = log.by_key(key)
         except StoreError, RaytxError:
             return error
-        if stored is None or stored.begun.saga != self.name:
+        if stored is None or stored.begun.flow != self.name:
             return error
         codec = codec_of(self._flow.input)
         names = fresh_context().run(differing_defaults, codec, self._payload, stored.begun.input)

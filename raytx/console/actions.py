@@ -115,7 +115,7 @@ class ConsoleAction(NamedTuple):
 
     def applies_to(self, one: TransactionSummary | None) -> bool:
         if one is not None and self.is_for_batch:
-            return one.saga == BATCH_FLOW
+            return one.flow == BATCH_FLOW
         if one is not None and self.is_for_pivot:
             return one.state == "preparing"
         if one is None or one.state not in ACTION_STATES[self.name]:

@@ -166,11 +166,11 @@ def _event_of(site: Site, stored: StoredTransaction, name: str) -> Event[Any]:
     begun = stored.begun
     if stored.flow is None:
         raise RequestRefused(404, "This transaction is not a flow.", "Only flows receive events.")
-    flow = site.queries.flow_of(begun.saga, begun.version)
+    flow = site.queries.flow_of(begun.flow, begun.version)
     if flow is None:
         raise RequestRefused(
             409,
-            f"This console does not know version {begun.version} of {begun.saga}.",
+            f"This console does not know version {begun.version} of {begun.flow}.",
             "Deploy an app that has this version, then restart `raytx console`.",
         )
     return flow.event_named(name)

@@ -121,7 +121,7 @@ def _failures_of(txn: TransactionSummary) -> Iterator[tuple[Cause, Failure]]:
             key = txn.business_key or txn.key
             message = raised.text or reason.message
             yield (
-                Cause(kind, is_parked, txn.saga, code, reason.service, raised.type, raised.place),
+                Cause(kind, is_parked, txn.flow, code, reason.service, raised.type, raised.place),
                 Failure(at_ms, txn.transaction, key, reason.step, message),
             )
 

@@ -392,7 +392,7 @@ class HttpApi:
         query = requests.search_of(request)
         caller.require("search", query.flow or "", "" if query.flow else "all flows: give ?flow=")
         found = await self._client.transactions(replace(query, limit=query.limit + 1))
-        visible = [one for one in found[: query.limit] if caller.has("look_up", one.saga)]
+        visible = [one for one in found[: query.limit] if caller.has("look_up", one.flow)]
         values = await self._read_log(partial(self._values_of, visible)) if visible else {}
         return _data_response(as_page(found, query.limit, values))
 
@@ -518,8 +518,8 @@ class HttpApi:
                 problem += ", and only a token that may cancel all flows can cancel an unused key"
             raise DefiniteError(ErrorCode.UNKNOWN, problem)
         # A key that was cancelled before it was submitted has no flow and no content.
-        if stored.begun.saga:
-            caller.require(right, stored.begun.saga, "a transaction of this flow")
+        if stored.begun.flow:
+            caller.require(right, stored.begun.flow, "a transaction of this flow")
 
     async def _may_look_up(self, caller: Caller, identity: Mapping[str, str]) -> bool:
         if caller.has_all("look_up") or not caller.has_any("look_up"):
@@ -529,7 +529,7 @@ class HttpApi:
         except IndefiniteError:
             # The request has been answered, so a log that cannot be read must not make it fail.
             return False
-        return stored is not None and caller.has("look_up", stored.begun.saga)
+        return stored is not None and caller.has("look_up", stored.begun.flow)
 
     async def _as_seen_by(
         self, caller: Caller, identity: Mapping[str, str], error: DefiniteError
@@ -602,7 +602,7 @@ class HttpApi:
             return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
         app = self._client.deployment.app
         styles = self._client.deployment.record.json_styles
-        return as_document(wait, begun.key, app, begun.saga, stored, styles=styles)
+        return as_document(wait, begun.key, app, begun.flow, stored, styles=styles)
 
     async def _document(self, found: Outcome | Waiting, key: str, flow: str) -> Transaction:
         app = self._client.deployment.app
@@ -693,7 +693,7 @@ def _finder(flow: Definition, key: str, data: Any) -> Find:
         payload = flow.encode_input(data)
         begun = stored.begun
         is_same = input_fingerprint(flow.name, payload) == begun.fingerprint or (
-            begun.saga == flow.name and is_same_value(codec_of(flow.input), payload, begun.input)
+            begun.flow == flow.name and is_same_value(codec_of(flow.input), payload, begun.input)
         )
         return stored if is_same else None
 

@@ -28,7 +28,7 @@ async def change_page(
 
     def read(start: FeedPosition | None) -> tuple[list[ChangeDocument], FeedPosition, bool]:
         page = read_page(deployment.place, start, limit)
-        allowed = (commit for commit in page.commits if caller.has("changes", commit.begun.saga))
+        allowed = (commit for commit in page.commits if caller.has("changes", commit.begun.flow))
         changes = [ChangeDocument(**json_commit(app, commit, styles)) for commit in allowed]
         return changes, page.position, page.has_more
 

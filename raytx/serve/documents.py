@@ -281,7 +281,7 @@ def _listed(one: TransactionSummary, value: Any) -> Listed:
         transaction=one.transaction,
         status=status,
         key=one.key,
-        saga=one.saga,
+        saga=one.flow,
         began=iso(one.began_ms),
         code=one.code,
         labels=one.labels,

@@ -218,7 +218,7 @@ class Webhooks:
             # A failover may have cut off the end of the log.
             behind = {flow: min(last, head) for flow, last in self._behind.items()}
             found = [summary for summary in map(log.lookup, self._left_over) if summary is not None]
-            waiting.update(summary.saga for summary in found)
+            waiting.update(summary.flow for summary in found)
             for flow in [flow for flow in behind if waiting[flow] < WAITING_MAX]:
                 more, last = _catch_up(
                     log, flow, behind.pop(flow), head, WAITING_MAX - waiting[flow]
@@ -230,21 +230,21 @@ class Webhooks:
             for record in islice(log.records_after(head), READ_MAX):
                 head = record.sequence
                 one = _decided(log, record)
-                if one is None or one.saga in behind or self._receiver_of(one) is None:
+                if one is None or one.flow in behind or self._receiver_of(one) is None:
                     continue
-                if waiting[one.saga] < WAITING_MAX:
+                if waiting[one.flow] < WAITING_MAX:
                     found.append(one)
-                    waiting[one.saga] += 1
+                    waiting[one.flow] += 1
                 else:
-                    behind[one.saga] = head - 1
+                    behind[one.flow] = head - 1
         return ReadPosition(history, head), behind, found
 
     def _receiver_of(self, found: TransactionSummary) -> _Receiver | None:
         # A key that was cancelled before its submit has no flow, and a failover may have lost the
         # decision.
-        if not found.saga or not found.decided_ms:
+        if not found.flow or not found.decided_ms:
             return None
-        return self._receivers.get(found.saga) or self._receivers.get(ALL_FLOWS)
+        return self._receivers.get(found.flow) or self._receivers.get(ALL_FLOWS)
 
     def _start(self, found: TransactionSummary) -> None:
         # After a failover, a transaction may be decided a second time.
@@ -252,7 +252,7 @@ class Webhooks:
             earlier.task.cancel()
         if (receiver := self._receiver_of(found)) is not None:
             task = asyncio.create_task(self._send(receiver, found))
-            self._waiting[found.transaction] = _Delivery(found.saga, task)
+            self._waiting[found.transaction] = _Delivery(found.flow, task)
 
     async def _send(self, receiver: _Receiver, found: TransactionSummary) -> None:
         attempt = 0
@@ -264,7 +264,7 @@ class Webhooks:
                 # is down.
                 outcome = await self._client.lookup(transaction=found.transaction)
                 body = await self._body(found, outcome)
-                problem = await receiver.post(found.saga, _id_of(outcome), body)
+                problem = await receiver.post(found.flow, _id_of(outcome), body)
             except Exception as error:  # noqa: BLE001 - every failure is retried
                 if isinstance(error, DefiniteError) and error.code == ErrorCode.UNKNOWN:
                     _LOGGER.error(  # noqa: TRY400 - no traceback needed
@@ -286,13 +286,13 @@ class Webhooks:
         app = self._client.deployment.app
         stored = None
         styles = self._client.deployment.record.json_styles
-        if needs_log(app, found.saga, outcome, styles):
+        if needs_log(app, found.flow, outcome, styles):
             stored = await asyncio.to_thread(self._stored, found.transaction)
         event = Event(
             type="transaction.committed" if outcome.committed else "transaction.aborted",
             timestamp=iso(found.decided_ms),
-            saga=found.saga,
-            data=as_document(outcome, found.key, app, found.saga, stored, styles=styles),
+            saga=found.flow,
+            data=as_document(outcome, found.key, app, found.flow, stored, styles=styles),
         )
         return encode(event)
 
@@ -364,7 +364,7 @@ def _catch_up(
             break
         if len(found) == room or count == READ_MAX:
             return found, record.sequence - 1
-        if (one := _decided(log, record)) is not None and one.saga == flow:
+        if (one := _decided(log, record)) is not None and one.flow == flow:
             found.append(one)
     return found, head
 

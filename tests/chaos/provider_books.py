@@ -74,7 +74,7 @@ def committed_orders(data):
         committed = [
             log.stored(one.transaction).begun
             for one in log.iterate()
-            if one.saga == place_order.name and one.state in ("committing", "committed")
+            if one.flow == place_order.name and one.state in ("committing", "committed")
         ]
         return {one.identity: place_order.decode_input(one.input).amount_minor for one in committed}
 

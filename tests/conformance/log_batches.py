@@ -499,7 +499,7 @@ def _check_reader(reader, expected: list) -> None:
         None if one.state is TransactionState.COMMITTING else one.flow.wait for one in sleepers
     ]
     same("waits", [one.wait for one in reversed(found)], waits)
-    same("sleepers", reader.sleeper_counts(), Counter((one.begun.saga, 1) for one in sleepers))
+    same("sleepers", reader.sleeper_counts(), Counter((one.begun.flow, 1) for one in sleepers))
     for sleeping in (None, False):
         found = reader.find(TransactionQuery(state="open", sleeping=sleeping, limit=10_000))
         wanted = [one for one in expected if sleeping is None or one not in sleepers]
@@ -509,5 +509,5 @@ def _check_reader(reader, expected: list) -> None:
     same(
         "found",
         [one.transaction for one in reversed(found)],
-        [id_of(one) for one in expected if one.begun.saga == SAGAS[1]],
+        [id_of(one) for one in expected if one.begun.flow == SAGAS[1]],
     )

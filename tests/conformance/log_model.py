@@ -108,14 +108,14 @@ class LogModel:
     def pause(self, act: Act) -> None:
         """Pause or resume a saga or a service."""
         others = [
-            one for one in self.pauses.paused if (one.saga, one.service) != (act.saga, act.service)
+            one for one in self.pauses.paused if (one.flow, one.service) != (act.flow, act.service)
         ]
         was_paused = len(others) < len(self.pauses.paused)
         if was_paused is (act.kind is ActKind.PAUSE):
             return
-        mine = [] if was_paused else [Pause(act.saga, act.service, act.who, act.reason, act.at_ms)]
+        mine = [] if was_paused else [Pause(act.flow, act.service, act.who, act.reason, act.at_ms)]
         self.pauses = Pauses(
-            self.pauses.version + 1, sorted(others + mine, key=lambda one: (one.saga, one.service))
+            self.pauses.version + 1, sorted(others + mine, key=lambda one: (one.flow, one.service))
         )
         self.acts.append(act)
 
@@ -167,7 +167,7 @@ class LogModel:
 
     def due(self, request: DueRequest) -> list[DueSleeper]:
         found = sorted(
-            (e.wake_ms, t, len(e.stages) - 1, e.begun.saga if e.wake_ms else "")
+            (e.wake_ms, t, len(e.stages) - 1, e.begun.flow if e.wake_ms else "")
             for t, e in self.transactions.items()
             if e.asleep and e.wake_ms <= request.now_ms and partition_of(t) in request.partitions
         )
@@ -407,7 +407,7 @@ class LogModel:
             record.transaction,
             record.key,
             fingerprint=b"",
-            saga="",
+            flow="",
             version=0,
             input=b"",
             began_ms=record.at_ms,

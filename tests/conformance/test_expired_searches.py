@@ -40,7 +40,7 @@ def place(request):
         sleeper, commit, abort = (log.id(NOW + number * 1_000) for _ in range(3))
         records += [flow_begun(sleeper), wait(sleeper)]
         records += [begun(commit, commit), decided(commit, COMMIT), Ended(commit, NOW)]
-        records.append(replace(begun(abort, abort), saga="refund"))
+        records.append(replace(begun(abort, abort), flow="refund"))
         records.append(replace(decided(abort, ABORT), code="E_TIMEOUT", service="stock"))
         records.append(Ended(abort, NOW))
     log.append(*records)

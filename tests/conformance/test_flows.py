@@ -98,8 +98,8 @@ def test_a_late_event_is_not_stored_until_the_flow_waits_for_it_again(log) -> No
 def test_each_saga_has_its_own_limit_of_wakes(log) -> None:
     crowd = log.sleepers(3)
     other = log.id()
-    log.append(replace(flow_begun(other), saga="other"), wait(other, 0, NOW + WEEKS_MS + 1))
-    saga = flow_begun(other).saga
+    log.append(replace(flow_begun(other), flow="other"), wait(other, 0, NOW + WEEKS_MS + 1))
+    saga = flow_begun(other).flow
     now_ms = NOW + WEEKS_MS + 1
     for limits, expected in ({}, [*crowd[:2], other]), ({saga: 0}, [other]):
         due = log.store.due(DueRequest([7], now_ms, limit=2, limits=limits))

@@ -26,7 +26,7 @@ def log(request, engine):
 
 
 def labelled(log, at_ms: int = NOW, saga: str = "order", **labels: str):
-    return replace(flow_begun(log.id(at_ms)), saga=saga, labels=tuple(sorted(labels.items())))
+    return replace(flow_begun(log.id(at_ms)), flow=saga, labels=tuple(sorted(labels.items())))
 
 
 def pages(reader, query: TransactionQuery) -> list[str]:

@@ -45,7 +45,7 @@ def test_random_histories_wake_in_order_of_urgency(log, monkeypatch, remembered_
             ranks[txn] = -1
         limit = rng.randint(1, 3)
         starts = rng.randint(0, 2)
-        due = log.store.due(DueRequest([7], LATER, limit, starts={start(txn).saga: starts}))
+        due = log.store.due(DueRequest([7], LATER, limit, starts={start(txn).flow: starts}))
         best = sorted(ranks.values())[:limit]
         expected = [rank for rank in best if rank < 2] + [2] * min(best.count(2), starts)
         assert [ranks[one.transaction] for one in due] == expected
@@ -66,7 +66,7 @@ def test_a_backlog_is_read_once_and_in_portions(name, request, monkeypatch) -> N
     found = []
     work = [counted.work(flows)]
     for _ in range(3):
-        (first,) = flows.store.due(DueRequest([7], LATER, 1, starts={start(customer).saga: 1}))
+        (first,) = flows.store.due(DueRequest([7], LATER, 1, starts={start(customer).flow: 1}))
         found.append(first.transaction == customer)
         work.append(counted.work(flows))
     flows.store.close()

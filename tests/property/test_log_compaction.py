@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -65,7 +66,7 @@ class Compaction(RuleBasedStateMachine):
                     txn,
                     txn,
                     fingerprint=b"",
-                    saga="order",
+                    flow="order",
                     version=1,
                     input=b"",
                     began_ms=began_ms_of(txn),
@@ -123,7 +124,7 @@ class Compaction(RuleBasedStateMachine):
             self.now_ms += 1_000
             self.store.purge(self.now_ms, 50)
         self.store.close()
-        with sqlite3.connect(self.path) as connection:
+        with closing(sqlite3.connect(self.path)) as connection, connection:
             known = {txn for (txn,) in connection.execute("SELECT txn FROM transactions")}
             young = {txn for txn in known if began_ms_of(txn) >= self.store.watermark_ms}
             (count,) = connection.execute("SELECT COUNT(*) FROM records").fetchone()

@@ -75,7 +75,7 @@ LOG: Final = (
             Edit(
                 f"{_APPEND_BATCH}._store_begun",
                 "self._changes.keys.append(",
-                "record.saga and self._changes.keys.append(",
+                "record.flow and self._changes.keys.append(",
             ),
         ),
     ),
@@ -167,7 +167,7 @@ LOG: Final = (
             Edit(
                 f"{_APPEND_BATCH}._store_begun",
                 "self._changes.keys.append(",
-                "record.saga and self._changes.keys.append(",
+                "record.flow and self._changes.keys.append(",
             ),
         ),
         "log",

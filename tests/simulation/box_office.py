@@ -257,7 +257,7 @@ class BoxOffice(Driven):
             who="operator",
             reason="",
             at_ms=self.wall_ms,
-            saga="book",
+            flow="book",
             version=version,
         )
         self.run_as(self.client, self.client.pause, act)

@@ -32,7 +32,7 @@ class Driven(ScriptedCluster):
 
     def pause(self, saga: str, kind: ActKind = ActKind.PAUSE) -> None:
         act = Act(
-            transaction="", kind=kind, who="operator", reason="", at_ms=self.wall_ms, saga=saga
+            transaction="", kind=kind, who="operator", reason="", at_ms=self.wall_ms, flow=saga
         )
         self.run_as(self.client, self.client.pause, act)
         self.run_for(100)
@@ -57,7 +57,7 @@ class Driven(ScriptedCluster):
     def begun(self, saga: str) -> list[Begun]:
         """Return every transaction that a saga has ever had, including purged ones."""
         records = (one.record for one in self.stores.read_records())
-        return [one for one in records if isinstance(one, Begun) and one.saga == saga]
+        return [one for one in records if isinstance(one, Begun) and one.flow == saga]
 
     def check(self) -> None:
         settle(self)

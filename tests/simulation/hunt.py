@@ -84,7 +84,7 @@ RARELY_AIMED = {
 def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False) -> str:
     command = replay_command(run, workload)
     run = _simulator(workload, on_disk=on_disk).shrink(run)
-    inputs = {(one.key, one.saga, decode_plain(one.input)["number"]) for one in run.submits}
+    inputs = {(one.key, one.flow, decode_plain(one.input)["number"]) for one in run.submits}
     plans = [f"{key}, {saga}: {workload.plan_of(saga, n)}" for key, saga, n in sorted(inputs)]
     faults = f"seed {run.seed}: {run.options}\nwith the faults {run.fired}"
     return "\n".join([tell(run.trace), *plans, faults, ": ".join(run.violation or ()), command])

@@ -379,7 +379,7 @@ def test_a_script_that_cannot_confirm_is_told_to_pass_yes(client, data) -> None:
 
 # The text and binary fields of records that an erasure keeps, because they hold no input.
 KEPT = {
-    *("transaction", "key", "fingerprint", "saga", "traceparent", "outline", "commits", "code"),
+    *("transaction", "key", "fingerprint", "flow", "traceparent", "outline", "commits", "code"),
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
     *("any_of", "schedule", "target", "relies_on", "lane", "undone", "unsettled", "stale_at"),
     # These are derived from keys, and from the names of sagas and fields.

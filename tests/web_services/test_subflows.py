@@ -187,7 +187,7 @@ def test_a_parent_is_shown_and_erased_with_its_children(rig, ops):
     assert f'<a href="/transactions/{do["transaction"]}">do of step deposit</a>' in page
     assert ops.command("show", do["transaction"])["parent"] == parent
     erased = ops.operator.forget(TransactionQuery(labels={"owner": "ann"}), who="me")
-    assert [one.saga for one in erased if one.done == "done"] == ["order", "deposit", "give_back"]
+    assert [one.flow for one in erased if one.done == "done"] == ["order", "deposit", "give_back"]
     assert ops.command("show", do["transaction"])["input"] == "[erased]"
     assert ops.violations() == []
 

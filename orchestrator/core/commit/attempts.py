@@ -178,7 +178,7 @@ class Attempts:
         return progress.step.prepare_retry.attempt_timeout_ms
 
     def _backlog_reminder_ms(self, txn: Transaction, remind_ms: int) -> int:
-        backlog = len(self._open.waiting.get(txn.begun.saga, ()))
+        backlog = len(self._open.waiting.get(txn.begun.flow, ()))
         return max(remind_ms, backlog * 1_000 // BACKLOG_REMINDERS_PER_S)
 
     def _on_not_yet(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:

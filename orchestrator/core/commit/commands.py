@@ -93,7 +93,7 @@ def _for_handler(command: Command, txn: Transaction, step: AnyStep) -> Command:
     if command.kind is Kind.ROLLBACK and txn.decided:
         command = replace(command, reason=txn.decided.reason)
     if step.kind is StepKind.SEND and txn.driver.ends_series(txn):
-        command = replace(command, cancelled_series=txn.begun.saga)
+        command = replace(command, cancelled_series=txn.begun.flow)
     if txn.has_direct_steps and isinstance(step, StagedStep) and step.direct:
         command = replace(
             command,
@@ -139,7 +139,7 @@ def _for_provider(
     """Add the fields by which a service schedules its external calls."""
     terms = command.call
     if progress.step.after_commit:
-        terms = replace(terms, backlog=txn.begun.saga)
+        terms = replace(terms, backlog=txn.begun.flow)
     elif command.kind is Kind.PREPARE and not progress.is_locking:
         command = with_child_terms(call, txn, progress.step.service, command)
         backlog = _backlog_of(txn) if command.is_background else ""
@@ -161,7 +161,7 @@ def _left_ms(txn: Transaction, progress: StepProgress, now_ms: int) -> int:
 
 def _backlog_of(txn: Transaction) -> str:
     """Keep the flows apart, and within each one the woken transactions from the new ones."""
-    return f"{txn.begun.saga}/woken" if has_waited(txn) else txn.begun.saga
+    return f"{txn.begun.flow}/woken" if has_waited(txn) else txn.begun.flow
 
 
 def _holds_nothing(txn: Transaction, but_at: str = "") -> bool:

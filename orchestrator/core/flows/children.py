@@ -79,7 +79,7 @@ class Children:
             return
         if field := _dropped_field(txn.definition, begun.input):
             message = (
-                f"version {begun.version} of flow {begun.saga!r} ignores the field {field!r} of "
+                f"version {begun.version} of flow {begun.flow!r} ignores the field {field!r} of "
                 "the value that it undoes: add the field to its input"
             )
             self._protocol.delivery.log(txn, "undo_lacks_field", "WARNING", message=message)
@@ -127,7 +127,7 @@ class Children:
         return abort is not None
 
     def _other_version(self, begun: Begun) -> int:
-        chosen = self.versions_for(begun.called_by, begun.saga, begun.input).get(begun.saga)
+        chosen = self.versions_for(begun.called_by, begun.flow, begun.input).get(begun.flow)
         return chosen.version if chosen and chosen.version != begun.version else 0
 
 

@@ -56,7 +56,7 @@ class FinalVotes:
             self._freeze_for(txn, execution, following)
 
     def expects_freeze(self, txn: Transaction) -> bool:
-        return txn.begun.saga in self._freezing and not txn.holds.is_holding
+        return txn.begun.flow in self._freezing and not txn.holds.is_holding
 
     def freeze_for_stage(self, txn: Transaction, record: Staged) -> Staged:
         """Freeze the execution if a stage rests on its votes, and return the stage to log."""
@@ -83,9 +83,9 @@ class FinalVotes:
         if txn.holds.is_holding:
             return
         if freezes:
-            self._freezing.add(txn.begun.saga)
+            self._freezing.add(txn.begun.flow)
         elif self._freezing:
-            self._freezing.discard(txn.begun.saga)
+            self._freezing.discard(txn.begun.flow)
 
 
 def resume(call: CoreCall, txn: Transaction, run: FlowRun, answers: list[StepAnswer]) -> Next:

@@ -42,7 +42,7 @@ class FlowHazards:
         return fault_of_refusal(cast("Flow", txn.definition), self._rules_of(txn), value)
 
     def _rules_of(self, txn: Transaction) -> HazardRules:
-        return self._rules.get(txn.begun.saga, DEFAULT_RULES)
+        return self._rules.get(txn.begun.flow, DEFAULT_RULES)
 
 
 def fault_of_refusal(flow: Flow, rules: HazardRules, returned: NoResult) -> Fail | None:

@@ -180,7 +180,7 @@ class Signals:
                 f"{EVENT_BYTES_MAX}",
             )
         first = records.event(request.event, request.item)
-        flow = self._flows.get((begun.saga, begun.version))
+        flow = self._flows.get((begun.flow, begun.version))
         if first is not None and first.body in (request.body, without_notes(request.body)):
             # The event was accepted earlier, perhaps under a different model.
             return first.body
@@ -190,7 +190,7 @@ class Signals:
                 return request.body
             raise DefiniteError(
                 ErrorCode.UNKNOWN_SAGA,
-                f"flow {begun.saga!r} version {begun.version} is not in the deployed app, so the "
+                f"flow {begun.flow!r} version {begun.version} is not in the deployed app, so the "
                 "event cannot be validated: deploy that version, then send the event again",
             )
         event = flow.event_named(request.event)
@@ -213,10 +213,10 @@ def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
 
 
 def _not_a_flow(begun: Begun) -> DefiniteError:
-    if not begun.saga:
+    if not begun.flow:
         return DefiniteError(ErrorCode.TOO_LATE, "the key was cancelled before it was submitted")
     return DefiniteError(
-        ErrorCode.UNKNOWN_EVENT, f"event: {begun.saga} is a Saga, and only a Flow takes events"
+        ErrorCode.UNKNOWN_EVENT, f"event: {begun.flow} is a Saga, and only a Flow takes events"
     )
 
 

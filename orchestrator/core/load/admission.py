@@ -53,7 +53,7 @@ def chosen(
     flows: Mapping[tuple[str, int], Definition], pins: Iterable[Pin]
 ) -> dict[str, Definition]:
     """Like `newest`, but return the pinned version of each pinned flow."""
-    versions = ((pin.saga, pin.version) for pin in pins)
+    versions = ((pin.flow, pin.version) for pin in pins)
     return newest(flows.values()) | {key[0]: flows[key] for key in versions if key in flows}
 
 
@@ -65,11 +65,11 @@ def check(
     Raises:
         DefiniteError: E_UNKNOWN_SAGA, E_INVALID_INPUT, E_TOO_LARGE.
     """
-    flow = flows.get(request.saga)
+    flow = flows.get(request.flow)
     if flow is None:
         raise DefiniteError(
             ErrorCode.UNKNOWN_SAGA,
-            f"flow: the deployed app has no flow named {clipped(request.saga, ECHO_CHARS_MAX)!r}",
+            f"flow: the deployed app has no flow named {clipped(request.flow, ECHO_CHARS_MAX)!r}",
         )
     check_deadline(request.duration_ms)
     if request.traceparent and trace_context.parse(request.traceparent) is None:
@@ -124,11 +124,11 @@ class Paused:
         """Return a refusal message if this flow or one of its services is paused, else ""."""
         needed = set(services)
         for pause in self.pauses.paused:
-            if pause.saga == flow or pause.service in needed:
+            if pause.flow == flow or pause.service in needed:
                 return _describe(pause)
         return ""
 
 
 def _describe(pause: Pause) -> str:
-    what = f"flow {pause.saga!r}" if pause.saga else f"service {pause.service!r}"
+    what = f"flow {pause.flow!r}" if pause.flow else f"service {pause.service!r}"
     return f"{what} is paused by {pause.who}{f': {pause.reason}' if pause.reason else ''}"

@@ -48,7 +48,7 @@ class Capacity:
 
     def overload_for(self, request: SubmitRequest) -> Overload | None:
         """Return the overload that keeps a submit of the current batch out, if there is one."""
-        flow = request.saga
+        flow = request.flow
         slots = len(self._open)
         if request.origin is not None and len(self._open.unattended) >= self._waiting_max:
             return Overload("", "transactions without a caller have filled half of the shard")

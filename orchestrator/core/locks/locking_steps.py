@@ -318,7 +318,7 @@ class Executions:
         if not txn.is_undecided:
             raise InvariantViolation(f"{txn!r}: its locks must stay, because it may have committed")
         ended = execution_of(txn)
-        self.restarts[txn.begun.saga] += 1
+        self.restarts[txn.begun.flow] += 1
         self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))
         self.release(txn, ended)
         txn.restart_execution(ended.successor(caution, stalled))
@@ -417,7 +417,7 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
             found.append(
                 LockWaitReport(
                     transaction=txn.id,
-                    saga=txn.begun.saga,
+                    saga=txn.begun.flow,
                     step=step.name,
                     service=step.service,
                     key=lock.key,
@@ -432,7 +432,7 @@ def _report_aside(txn: Transaction, wait: HoldWait, clock_step_ms: int) -> LockW
     since_ms = wait.limits.since_ms + clock_step_ms
     return LockWaitReport(
         transaction=txn.id,
-        saga=txn.begun.saga,
+        saga=txn.begun.flow,
         step=wait.refusal.step,
         service=wait.terms.service,
         key=wait.lock.key,

@@ -87,7 +87,7 @@ class Redrives:
             self._call.ask_to_retry(caller, "the rollback has not finished yet")
         elif problem := redrive_rules.final_obstacle(old):
             self._call.reject(caller, ErrorCode.NOT_REDRIVABLE, problem)
-        elif (refused := self._refusal(caller, old.begun.saga)) is not None:
+        elif (refused := self._refusal(caller, old.begun.flow)) is not None:
             self._call.answer(caller, refused)
         else:
             try:
@@ -166,7 +166,7 @@ class Redrives:
             SubmitRequest(
                 number=0,
                 key=old.key,
-                saga=old.saga,
+                flow=old.flow,
                 input=old.input,
                 duration_ms=0,
                 traceparent=old.traceparent,
@@ -181,7 +181,7 @@ class Redrives:
 
     def _notified(self, chosen: Definition, old: Begun, include: Collection[str]) -> str:
         """Unlike a flow's, the after-abort steps of a declared saga are not in the log."""
-        flow = self._flows.get((old.saga, old.version), chosen)
+        flow = self._flows.get((old.flow, old.version), chosen)
         has_run = flow.abort_performs and not old.is_flow
         return redrive_rules.caution("notified") if has_run and "notified" not in include else ""
 

@@ -110,7 +110,7 @@ class SagaDriver(Driver[Transaction]):
         if not outline or (deployed is not None and deployed.outline == outline):
             return deployed
         steps = [step for step in steps_of(outline) if step.service in self._services]
-        return Saga(name=stored.begun.saga, input=_NoInput, steps=steps) if steps else None
+        return Saga(name=stored.begun.flow, input=_NoInput, steps=steps) if steps else None
 
     def start(self, txn: Transaction) -> None:
         served = txn.lost_run.served

@@ -70,14 +70,14 @@ class OpenTransactions:
         if txn.begun.origin is not None or txn.begun.start_ms:
             self.unattended.add(txn.id)
             is_started = txn.begun.origin is not None and not txn.begun.redrive_of
-            _set_member(self.started, txn.begun.saga, txn.id, is_member=is_started)
+            _set_member(self.started, txn.begun.flow, txn.id, is_member=is_started)
 
     def forget(self, txn: Transaction) -> None:
         self.by_id.pop(txn.id, None)
         if self.unattended:
             self.unattended.discard(txn.id)
         if self.started:
-            _set_member(self.started, txn.begun.saga, txn.id, is_member=False)
+            _set_member(self.started, txn.begun.flow, txn.id, is_member=False)
         if txn.id in self._idle:
             self._lagging.discard(txn.id)
             self.update_slot(txn)
@@ -94,7 +94,7 @@ class OpenTransactions:
         """Recompute whether a transaction takes a whole slot or is idle."""
         self.on_slot_update(txn.id)
         is_open = txn.id in self.by_id
-        flow = txn.begun.saga
+        flow = txn.begun.flow
         is_parent = is_open and _waits_to_send(txn)
         is_waiting = is_open and not is_parent and (views.is_waiting(txn) or _waits_for_retry(txn))
         if (

@@ -262,7 +262,7 @@ def plan_of(
     begun = stored.begun
     serializable = app.serializable
     flow = next(
-        (flow for flow in app.flows if (flow.name, flow.version) == (begun.saga, begun.version)),
+        (flow for flow in app.flows if (flow.name, flow.version) == (begun.flow, begun.version)),
         None,
     )
     if stored.flow is None:
@@ -282,7 +282,7 @@ def plan_of(
         steps.setdefault(
             name, planned if is_certain else planned._replace(role=Role.MAYBE_AFTER_ABORT)
         )
-    return ExpectedRows(begun.saga, steps, serializable)
+    return ExpectedRows(begun.flow, steps, serializable)
 
 
 def _saga_plan(

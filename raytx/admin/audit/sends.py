@@ -95,7 +95,7 @@ def _wrong_target(
         return "has another key"
     if isinstance(send, StartStep):
         # A key that was cancelled before its start has no flow.
-        return "" if target.begun.saga in (send.saga, "") else "belongs to another flow"
+        return "" if target.begun.flow in (send.flow, "") else "belongs to another flow"
     # An erasure of either transaction removes the event's item there.
     has_event = target.flow is not None and any(
         event.event == send.event and (event.item == send.item or ERASED in (event.body, send.body))

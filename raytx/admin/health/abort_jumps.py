@@ -153,7 +153,7 @@ def _with_parents(log: LogReader, jump: AbortJump, children: Sample) -> AbortJum
     ]
     if not aborted:
         return None
-    ((parents, _),) = Counter((begun.saga, code) for begun, code in aborted).most_common(1)
+    ((parents, _),) = Counter((begun.flow, code) for begun, code in aborted).most_common(1)
     since_ms = min(jump.since_ms, *(begun.began_ms for begun, _ in aborted))
     return jump._replace(parents=parents, since_ms=since_ms)
 

@@ -235,9 +235,9 @@ def paused(observed: Observed) -> Iterator[Advice]:
 def pinned(observed: Observed) -> Iterator[Advice]:
     for pin in observed.pins:
         yield warning(
-            f"pinned: new transactions of {pin.saga} run version {pin.version} (by "
+            f"pinned: new transactions of {pin.flow} run version {pin.version} (by "
             f"{redact(pin.who)} since {iso(pin.at_ms)}: {redact(pin.reason)})",
-            f"run `raytx unpin {pin.saga}` to return to the highest version",
+            f"run `raytx unpin {pin.flow}` to return to the highest version",
         )
 
 

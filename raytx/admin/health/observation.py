@@ -205,7 +205,7 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
 
 
 def describe_pause(pause: Pause) -> str:
-    what = f"service {pause.service}" if pause.service else f"flow {pause.saga}"
+    what = f"service {pause.service}" if pause.service else f"flow {pause.flow}"
     reason = f": {redact(pause.reason)}" if pause.reason else ""
     return f"{what} (by {redact(pause.who)} since {iso(pause.at_ms)}{reason})"
 
@@ -250,7 +250,7 @@ def refused_without(definitions: Definitions | None, pins: Iterable[Pin]) -> dic
 
 def _chosen(flows: dict[str, FlowShape], pins: Iterable[Pin]) -> dict[str, FlowShape]:
     """Return the version of each flow that new transactions run."""
-    pinned = {f"{pin.saga} {pin.version}" for pin in pins}
+    pinned = {f"{pin.flow} {pin.version}" for pin in pins}
     preferred_last = sorted(flows, key=lambda key: (key in pinned, int(key.rpartition(" ")[2])))
     return {key.rpartition(" ")[0]: flows[key] for key in preferred_last}
 

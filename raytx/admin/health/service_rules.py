@@ -201,7 +201,7 @@ def held_keys(observed: Observed) -> Iterator[Advice]:
                 # Steps wait for a holder that is awake, and `lock_waits` reports them.
                 continue
             waited = format_duration(max(observed.now_ms - wait.since_ms, 0))
-            about = f" ({stored.begun.saga}, waiting for {awaited(wait)} for {waited})"
+            about = f" ({stored.begun.flow}, waiting for {awaited(wait)} for {waited})"
         yield warning(
             f"{log_role(actor)} refused {plural(found.steps, 'step')} in "
             f"{found.within_ms // 60_000} min: {holder}{about} holds key {found.key}",

@@ -34,6 +34,6 @@ def linked_batches(
     attempts = {
         txn: log.summaries([*log.attempts(txn)]).values()
         for txn, summary in linked.items()
-        if summary.saga == BATCH_FLOW
+        if summary.flow == BATCH_FLOW
     }
     return [(txn, batch) for txn, other in pairs for batch in attempts.get(other, ())]

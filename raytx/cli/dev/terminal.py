@@ -111,7 +111,7 @@ class OrderLines(threading.Thread):
         if order and self._shown.get(child.transaction) != found:
             self._shown[child.transaction] = found
             line = (
-                f"{time.strftime('%X')}  {state:<9}  {_name_of(order)}  in {child.saga}: {detail}"
+                f"{time.strftime('%X')}  {state:<9}  {_name_of(order)}  in {child.flow}: {detail}"
             )
             say(line, _COLOURS[state])
 
@@ -130,7 +130,7 @@ def _subject(fields: re.Match[str]) -> str:
 
 def _name_of(order: TransactionSummary) -> str:
     key = " ".join(as_written(order.business_key or order.key).split())
-    return f"{order.saga}  {key or order.transaction[:ID_CHARS]}"
+    return f"{order.flow}  {key or order.transaction[:ID_CHARS]}"
 
 
 def _state_of(log: LogReader, order: TransactionSummary) -> tuple[str, str]:

@@ -47,13 +47,13 @@ def check_undos(
         if not (rerun.repeat(pair.undo, payload) and changes):
             continue
         if undone := since():
-            effective.add(pair.undo.begun.saga)
+            effective.add(pair.undo.begun.flow)
         else:
             idle.append(pair)
         for text in overwritten_cells(service, changes, undone):
             yield _suspect(app, pair, Hazard.OVERWRITING_UNDO, text)
     for pair in idle:
-        if pair.undo.begun.saga not in effective or not calls(pair.undo, service):
+        if pair.undo.begun.flow not in effective or not calls(pair.undo, service):
             yield from untouched(app, service, pair)
 
 
@@ -88,7 +88,7 @@ def untouched(app: App, service: str, pair: Undone) -> Iterator[Suspicion]:
     """Blame an undo, unless it leaves the work to a later step or to a flow that it starts."""
     if not {service, OWN_SERVICE} & pair.performs_at:
         text = (
-            f"this undo changes nothing at {service}, so the changes of {pair.do.begun.saga} stay "
+            f"this undo changes nothing at {service}, so the changes of {pair.do.begun.flow} stay "
             "there when an order aborts: add a step that reverses them"
         )
         yield _suspect(app, pair, Hazard.PARTIAL_UNDO, text)
@@ -151,7 +151,7 @@ class Rerun:
 
 
 def flow_of(app: App, path: Path) -> Flow:
-    flow = app.flow_named(path.begun.saga, path.begun.version)
+    flow = app.flow_named(path.begun.flow, path.begun.version)
     assert isinstance(flow, Flow)
     return flow
 

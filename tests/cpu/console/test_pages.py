@@ -494,7 +494,7 @@ def test_actions_and_pauses_are_listed(tmp_path):
         reason=f"token=secret1 {HOSTILE}",
         at_ms=BEGAN_MS,
         step="",
-        saga="open_books",
+        flow="open_books",
     )
     write_log(directory, usual_records(), paused)
     text = ConsoleSite(directory, Access()).browser().get("/acts").text
@@ -512,7 +512,7 @@ def test_a_pin_is_shown_with_its_saga_and_among_the_actions(tmp_path):
         who="ann",
         reason=HOSTILE,
         at_ms=BEGAN_MS,
-        saga="open_books",
+        flow="open_books",
         version=1,
     )
     write_log(directory, usual_records(), pin)

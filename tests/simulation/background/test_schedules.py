@@ -327,7 +327,7 @@ def test_the_simulator_finds_a_missing_tick() -> None:
             transaction="",
             key=schedule.key_of(at),
             fingerprint=b"",
-            saga="",
+            flow="",
             version=1,
             input=b"",
             began_ms=0,

@@ -74,7 +74,7 @@ BEGUN = Begun(
     "t",
     "key",
     fingerprint=b"",
-    saga="flow",
+    flow="flow",
     version=1,
     input=b"",
     began_ms=0,

@@ -69,7 +69,7 @@ def attempt(txn: str, state: str, replaces: str = "", *include: str) -> StoredTr
         txn,
         "order",
         fingerprint=b"",
-        saga="fill",
+        flow="fill",
         version=1,
         input=b"",
         began_ms=0,

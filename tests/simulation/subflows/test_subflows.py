@@ -14,7 +14,7 @@ from simulation.engine.observers.situations import Situation
 def history_of(*, accepts: bool) -> dict:
     """Return the transactions of one order, by their flow's name."""
     ended = given(app).submitted("dine", {}).signalled(verdict, accepts).run()
-    return {stored.begun.saga: stored for stored in ended._stored.values()}
+    return {stored.begun.flow: stored for stored in ended._stored.values()}
 
 
 def problems(by_flow: dict, by_hand=()) -> list[str]:

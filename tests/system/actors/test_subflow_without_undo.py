@@ -58,7 +58,7 @@ def test_a_redrive_runs_do_again():
 
 def test_a_cancel_stops_a_do_that_is_still_running():
     ended = given(app).submitted("dine", {"dish": "stew"}, cancelled_ms=3_000).run()
-    codes = {one.begun.saga: one.decided.code for one in ended._stored.values()}
+    codes = {one.begun.flow: one.decided.code for one in ended._stored.values()}
     assert codes == {"dine": "E_CANCELLED", "note": "", "number": "E_CANCELLED"}
 
 

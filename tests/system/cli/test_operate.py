@@ -45,7 +45,7 @@ def data(tmp_path: Path) -> Path:
                 txn,
                 txn,
                 fingerprint=b"",
-                saga="place_order",
+                flow="place_order",
                 version=1,
                 input=b"\x80",
                 began_ms=NOW_MS,
@@ -255,7 +255,7 @@ def pausing(data: Path) -> Iterator[Operator]:
     """An operator whose pauses reach the log; a saga and a service of an earlier app are paused."""
     tables = SqliteLogTables(DataDirectory(data).log_path, "run")
     with closing(LogStore(tables, "run", 10**12)) as store:
-        for removed in ({"saga": "gift_wrap"}, {"service": "fax"}):
+        for removed in ({"flow": "gift_wrap"}, {"service": "fax"}):
             store.pause(
                 Act(
                     transaction="",
@@ -285,7 +285,7 @@ PAUSED = {"payment", "gift_wrap", "fax"}
 
 
 def paused(operator: Operator) -> set[str]:
-    return {one.saga or one.service for one in operator.pauses().paused}
+    return {one.flow or one.service for one in operator.pauses().paused}
 
 
 @pytest.mark.parametrize(

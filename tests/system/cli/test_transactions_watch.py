@@ -28,7 +28,7 @@ def begun(txn: str, saga: str = "order") -> Begun:
         txn,
         f"key-{txn[-3:]}",
         fingerprint=b"",
-        saga=saga,
+        flow=saga,
         version=1,
         input=b"\x80",
         began_ms=NOW,

@@ -91,7 +91,7 @@ def test_pages_of_orders_have_only_the_children_whose_order_does_not_match(place
             after = found[0].transaction
         aborted = find_orders(log, TransactionQuery(state="aborted"))
     assert sorted(keys) == ["declined", "fallback", "refused", "waiting"]
-    assert sorted(one.saga for one in aborted) == ["cook", "dine", "dine"]
+    assert sorted(one.flow for one in aborted) == ["cook", "dine", "dine"]
 
 
 def test_the_lists_fold_children_but_json_does_so_only_on_request(place):

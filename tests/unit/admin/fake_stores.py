@@ -122,7 +122,7 @@ class FakeLog:
                     transaction,
                     one.key,
                     fingerprint=b"",
-                    saga=one.saga,
+                    flow=one.flow,
                     version=one.version,
                     input=b"",
                     began_ms=one.began_ms,
@@ -183,7 +183,7 @@ class History:
         told: dict[str, Any] = {
             "transaction": id_of(number),
             "key": f"key-{number}",
-            "saga": "buy",
+            "flow": "buy",
             "version": 1,
             "state": state,
             "business_key": "",

@@ -125,7 +125,7 @@ class Log:
                 name,
                 name,
                 fingerprint=b"",
-                saga=saga,
+                flow=saga,
                 version=1,
                 input=data,
                 began_ms=0,

@@ -36,7 +36,7 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
             txn,
             key,
             fingerprint=b"",
-            saga="place_order",
+            flow="place_order",
             version=1,
             input=b"\x80",
             began_ms=NOW,

@@ -63,11 +63,11 @@ def at(number: int, **changes: object) -> TransactionSummary:
         (at(2, business_key="", state="preparing", code=""), ("key", "preparing", "place_order")),
         (at(3, version=2, code="E_TIMEOUT"), ("order-1", "place_order v2", "E_TIMEOUT")),
         (
-            at(4, business_key="kunde-0000815-2023", saga="return_items"),
+            at(4, business_key="kunde-0000815-2023", flow="return_items"),
             ("kunde-0000815-2023", "return_items", "OUT_OF_STOCK"),
         ),
         (
-            at(5, saga="", state="aborted", code="E_CANCELLED"),
+            at(5, flow="", state="aborted", code="E_CANCELLED"),
             ("order-1", "aborted", "E_CANCELLED"),
         ),
     ],
@@ -113,5 +113,5 @@ def test_text_that_stdout_cannot_encode_is_escaped(errors: str, monkeypatch) -> 
 
 
 def test_a_key_that_was_only_cancelled_has_no_flow_or_version():
-    _, row = drawn(at(0, saga="", version=0), width=200)
+    _, row = drawn(at(0, flow="", version=0), width=200)
     assert row.split()[1:3] == ["aborted", "-"]

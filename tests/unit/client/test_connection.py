@@ -229,7 +229,7 @@ def test_no_transaction_begins_if_the_wait_for_capacity_times_out(talk) -> None:
 
 
 def test_a_submit_that_waits_for_capacity_does_not_block_others(talk) -> None:
-    shard = Shard(lambda submit: full()(submit) if submit.saga == "s" else committed(submit))
+    shard = Shard(lambda submit: full()(submit) if submit.flow == "s" else committed(submit))
     connection = talk(shard, waiting_max=2)
     waiting = [patient(connection, f"k{number}", 600_000) for number in range(10)]
     assert patient(connection, "other", 60_000, saga="t").outcome(WAIT_S).committed
@@ -253,7 +253,7 @@ def test_a_submit_that_waits_for_capacity_can_be_abandoned(talk) -> None:
 def test_a_waiting_submit_waits_for_its_new_shard_after_resharding(before, after) -> None:
     key = next(key for key in map(str, range(99)) if partition_of_key(key) % 2)
     old = Shard(full())
-    new = Shard(lambda one: full()(one) if one.saga == "s" else committed(one))
+    new = Shard(lambda one: full()(one) if one.flow == "s" else committed(one))
     shards = [old, old]
     connection = Connection(before, lambda number: shards[number])
 

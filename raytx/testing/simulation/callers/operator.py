@@ -87,14 +87,14 @@ class SimulatedOperator:
         stored = [
             stored
             for stored in log.transactions.values()
-            if (stored.begun.saga, stored.begun.version) in cluster.flows
+            if (stored.begun.flow, stored.begun.version) in cluster.flows
         ]
         if not stored:
             return
         target = cluster.rng.pick("acted on", stored)
         chosen = target.begun
         stages = target.flow.stages if target.flow else []
-        steps: list[Step | LoggedStep] = [*cluster.flows[chosen.saga, chosen.version].steps]
+        steps: list[Step | LoggedStep] = [*cluster.flows[chosen.flow, chosen.version].steps]
         steps += [step for stage in stages for step in stage.steps]
         step = cluster.rng.pick(
             "acted on", steps or [LoggedStep("none", cluster.app.services[0].name, operation="")]
@@ -102,7 +102,7 @@ class SimulatedOperator:
         if kind is not ActKind.PAUSE:
             self._ask(kind, chosen.transaction, step.name)
             return
-        what = cluster.rng.pick("paused", ((chosen.saga, ""), ("", step.service)))
+        what = cluster.rng.pick("paused", ((chosen.flow, ""), ("", step.service)))
         self._paused.add(what)
         self._change(kind, *what)
         self._resume_after(cluster.rng.between("paused for", 50, 3_000), *what)
@@ -123,7 +123,7 @@ class SimulatedOperator:
                 who=WHO,
                 reason=WHY,
                 at_ms=self._cluster.wall_ms,
-                saga=flow,
+                flow=flow,
                 service=service,
             )
             self._cluster.run_as(client, partial(client.pause, act))

@@ -94,7 +94,7 @@ class EventSender:
 
     def _begun(self, begun: Begun) -> None:
         cluster = self._cluster
-        flow = cluster.flows[begun.saga, begun.version]
+        flow = cluster.flows[begun.flow, begun.version]
         self._flows[begun.transaction] = begun, flow
         if begun.start_ms and (delay := begun.delay().wait):
             self._sleeps(begun.transaction, 0, delay)
@@ -200,7 +200,7 @@ def _is_made_up(parked: Parked) -> bool:
 def _late_event(cluster: SimulatedCluster, stored: StoredTransaction) -> Signal | None:
     stages = stored.flow.stages if stored.flow else []
     wait = stages[-1].wait
-    flow = cluster.flows.get((stored.begun.saga, stored.begun.version))
+    flow = cluster.flows.get((stored.begun.flow, stored.begun.version))
     is_overdue = any(parked.code == ErrorCode.WAIT_TIMEOUT for parked in stored.parked)
     if not (is_overdue and wait and wait.event and isinstance(flow, Flow)):
         return None

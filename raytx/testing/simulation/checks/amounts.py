@@ -84,7 +84,7 @@ def _is_excused(cluster: SimulatedCluster, log: LogContents) -> bool:
     if _lacks_opening(cluster) or any(one.is_resolved for one in cluster.decisions.values()):
         return True
     ran = (stored.begun for stored in cluster.ended.values())
-    if any(is_emptied(cluster.flows.get((begun.saga, begun.version))) for begun in ran):
+    if any(is_emptied(cluster.flows.get((begun.flow, begun.version))) for begun in ran):
         return True
     return any(_is_half_done(log.transactions[txn]) for txn in cluster.horizon.left_open(log))
 

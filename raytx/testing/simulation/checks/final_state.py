@@ -109,7 +109,7 @@ class FinalState:
         return [
             unboxed(cluster.app.flow_named(name, one.version).decode_input(one.input))
             for txn, one in begun.items()
-            if one.saga == name and txn in commits
+            if one.flow == name and txn in commits
         ]
 
     def _service(self, name: str) -> object:

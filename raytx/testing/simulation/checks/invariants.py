@@ -197,7 +197,7 @@ def _results(
 ) -> Iterator[Finding]:
     results = {result.step: decode_plain(result.result) for result in answer.outcome.results}
     steps: Sequence[Step | LoggedStep] = cluster.flows[
-        entry.begun.saga, entry.begun.version
+        entry.begun.flow, entry.begun.version
     ].prepares
     if entry.flow and entry.decided and entry.decided.flow:
         if answer.outcome.value != entry.decided.flow.value:
@@ -229,7 +229,7 @@ def _results(
 def _requests(
     cluster: SimulatedCluster, begun: Begun, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
-    flow = cluster.flows[begun.saga, begun.version]
+    flow = cluster.flows[begun.flow, begun.version]
     rows = {
         step.name: row_of(readers[step.service], begun.transaction, step.name)
         for step in flow.steps

@@ -167,7 +167,7 @@ def anomalies(
         return
     by_input: dict[bytes, list[Submit]] = {}
     for submit in world.submits:
-        if submit.saga in names:
+        if submit.flow in names:
             by_input.setdefault(submit.input, []).append(submit)
     # After a purge, a late or repeated submit begins another transaction with the same key.
     uses = Counter(record.key for record in begun)

@@ -30,7 +30,7 @@ class EarlierOrders(MemoryLog):
                 transaction,
                 key,
                 fingerprint=b"",
-                saga="place_order",
+                flow="place_order",
                 version=1,
                 input=placed,
                 began_ms=0,

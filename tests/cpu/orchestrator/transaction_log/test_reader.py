@@ -190,7 +190,7 @@ def test_a_summary_gives_the_reason_for_an_abort(reader: LogReader) -> None:
     assert found.attempts == 2
     assert found.decided_ms == NOW + 4
     assert found.ended_ms == NOW + 5
-    assert (found.saga, found.version, found.key, found.parked) == ("refund", 2, "key-3", False)
+    assert (found.flow, found.version, found.key, found.parked) == ("refund", 2, "key-3", False)
 
 
 def test_a_summary_says_which_steps_are_parked(reader: LogReader) -> None:
@@ -373,7 +373,7 @@ def grown(record: Record) -> list[str]:
                     COMMITTED,
                     "key-2",
                     fingerprint=b"",
-                    saga="order",
+                    flow="order",
                     version=1,
                     input=b"",
                     began_ms=NOW,

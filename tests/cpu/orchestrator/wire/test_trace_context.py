@@ -128,7 +128,7 @@ def test_old_readers_skip_the_new_field_and_new_readers_supply_its_default() -> 
     former = msgspec.msgpack.decode(encode(begun), type=OldBegun)
     assert former.business_key == "b"
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(former), type=Begun).traceparent == ""
-    assert SubmitRequest(number=1, key="k", saga="s", input=b"", duration_ms=0).traceparent == ""
+    assert SubmitRequest(number=1, key="k", flow="s", input=b"", duration_ms=0).traceparent == ""
 
 
 def test_changing_the_parent_span_keeps_the_trace_id() -> None:

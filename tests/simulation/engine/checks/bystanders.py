@@ -83,7 +83,7 @@ def _is_apps_choice(world: World, begun: Begun, decided: Decided) -> bool:
     is_timeout = decided.code == ErrorCode.TIMEOUT
     has_missed_deadline = is_timeout and decided.message.startswith("not decided within")
     if has_missed_deadline:
-        saga = world.flows.get((begun.saga, begun.version))
+        saga = world.flows.get((begun.flow, begun.version))
         return saga is not None and saga.has_own_deadline
     is_raised = begun.is_flow and not decided.step and decided.code not in _FAULTS
     return is_raised or decided.reason_code == Reason.STEP_TIMEOUT

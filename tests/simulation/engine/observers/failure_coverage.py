@@ -181,7 +181,7 @@ class FailureCoverage:
             self.fire("resubmit")
         log = self._log() if outcome.code == ErrorCode.CANCELLED else None
         entry = log.transactions.get(outcome.transaction) if log is not None else None
-        if entry is not None and not entry.begun.saga:
+        if entry is not None and not entry.begun.flow:
             self.fire("cancel_before_submit")
 
     def appended(self, request: AppendRequest, reply: AppendReply, *, from_zombie: bool) -> None:

@@ -194,7 +194,7 @@ class Follower:
             if isinstance(record, Begun) and (change := changes.get(record.transaction)):
                 shown = change.flow, change.key, change.input
                 self._compare(
-                    change, shown, (record.saga, record.key, decode_for_caller(record.input))
+                    change, shown, (record.flow, record.key, decode_for_caller(record.input))
                 )
         for outcome in (answer.outcome for answer in self._cluster.answers):
             change = changes.get(outcome.transaction)

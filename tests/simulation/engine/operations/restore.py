@@ -202,7 +202,7 @@ class _RestoredCluster(AimedCluster):
         # An erased input has no fields.
         if has_new_field and isinstance(fields, dict):
             payload = encode_plain(fields | {"note": ""})
-        self.client.submit(begun.saga, begun.key, payload, deadline_ms=0)
+        self.client.submit(begun.flow, begun.key, payload, deadline_ms=0)
 
     def cancel(self, key: str) -> None:
         self.client.cancel(key)
@@ -316,7 +316,7 @@ class _Reconciler:
                     who=WHO,
                     reason=WHY,
                     at_ms=cluster.wall_ms,
-                    saga=pause.saga,
+                    flow=pause.flow,
                     service=pause.service,
                 )
                 cluster.run_as(cluster.client, cluster.client.pause, act)

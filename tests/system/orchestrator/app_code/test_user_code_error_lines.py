@@ -368,7 +368,7 @@ async def test_the_shard_logs_a_request_builders_traceback_for_show(monkeypatch,
     shard._log = RecordedLog()
     try:
         submit = SubmitRequest(
-            number=1, key="key", saga="sample", input=encode_plain(Order()), duration_ms=30_000
+            number=1, key="key", flow="sample", input=encode_plain(Order()), duration_ms=30_000
         )
         await shard.exchange(encode(ClientBatch(1, "client", [submit])))
     finally:

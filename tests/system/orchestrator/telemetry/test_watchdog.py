@@ -389,7 +389,7 @@ async def test_a_shard_exits_if_its_request_builder_never_returns(
     )
     shard._log = log = RecordedLog()  # type: ignore[assignment] # before its first task runs
     submit = SubmitRequest(
-        number=1, key=key, saga="order", input=encode_plain(Request(loops=True)), duration_ms=30_000
+        number=1, key=key, flow="order", input=encode_plain(Request(loops=True)), duration_ms=30_000
     )
     asking = asyncio.ensure_future(shard.exchange(encode(ClientBatch(1, "client", [submit]))))
     what, _, stack = await found_out(ends)

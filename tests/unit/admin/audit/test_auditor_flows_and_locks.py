@@ -114,7 +114,7 @@ class Case:
         self.ledgers = {service.name: FakeLedger() for service in SERVICES}
         is_flow = saga == "ship"
         sleeping = is_flow and state == "preparing" and stages == len(STAGES)
-        self.log.summaries.append(History().summary(1, state, saga=saga, sleeping=sleeping))
+        self.log.summaries.append(History().summary(1, state, flow=saga, sleeping=sleeping))
         decided = None if state == "preparing" else Decided(id_of(1), Decision.ABORT, 5)
         if state.startswith("commit"):
             decided = Decided(id_of(1), Decision.COMMIT, 5, execution=EXECUTION)
@@ -125,7 +125,7 @@ class Case:
                 id_of(1),
                 "key",
                 fingerprint=b"",
-                saga=saga,
+                flow=saga,
                 version=1,
                 input=b"",
                 began_ms=BEGAN_MS,
@@ -274,7 +274,7 @@ def test_an_ownerless_lock_row_is_a_violation_once_an_inquiry_should_have_remove
     assert report.locks == 1
     assert report.stale_locks == 1
     assert "1 lock row of transactions that ended recently" in report.left_out[0]
-    case.log.summaries.append(History().summary(STALE_LOCK_MS_MAX + 99, "preparing", saga="send"))
+    case.log.summaries.append(History().summary(STALE_LOCK_MS_MAX + 99, "preparing", flow="send"))
     assert found(case.audit()) == {"orphan_hold": 1}
 
 

@@ -41,7 +41,7 @@ def called_by_parent(failure: str, service: str):
         txn = make_id(at_ms, 7, 1, 0)
         key = f"parent of {first.key}"
         return [
-            replace(first, transaction=txn, key=key, saga="order", began_ms=at_ms),
+            replace(first, transaction=txn, key=key, flow="order", began_ms=at_ms),
             replace(first, labels=((PARENT_LABEL, txn),)),
             *last,
             Decided(txn, Decision(bool(code)), last[0].at_ms, code, service=code and service),

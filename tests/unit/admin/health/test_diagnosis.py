@@ -426,7 +426,7 @@ def test_a_database_without_its_reserved_space_is_reported(tmp_path: Path) -> No
 
 def test_a_pause_is_described_with_its_operator_and_reason() -> None:
     assert (
-        describe_pause(Pause(saga="", service="payment", who="ann", reason="bank is down", at_ms=1))
+        describe_pause(Pause(flow="", service="payment", who="ann", reason="bank is down", at_ms=1))
         == "service payment (by ann since 1970-01-01T00:00:00.001Z: bank is down)"
     )
     assert (

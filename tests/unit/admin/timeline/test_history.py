@@ -143,7 +143,7 @@ BEGUN = Begun(
     ID,
     "key-1",
     fingerprint=b"",
-    saga="buy",
+    flow="buy",
     version=1,
     input=msgspec.msgpack.encode({"card_token": TOKEN, "order_id": "o-1"}),
     began_ms=BEGAN_MS,

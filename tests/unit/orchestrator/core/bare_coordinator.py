@@ -38,7 +38,7 @@ def core_of(definition: Saga | None = None, **more) -> Coordinator:
 def submit(core: Coordinator, **more) -> Effects:
     request = SubmitRequest(
         **(
-            {"number": 1, "key": "k", "saga": "sample", "input": encode_plain({}), "duration_ms": 0}
+            {"number": 1, "key": "k", "flow": "sample", "input": encode_plain({}), "duration_ms": 0}
             | more
         )
     )

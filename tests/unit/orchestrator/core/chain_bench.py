@@ -187,7 +187,7 @@ class ChainBench:
                 SubmitRequest(
                     number=0,
                     key=key,
-                    saga=saga,
+                    flow=saga,
                     input=encode_plain({"steps": steps}),
                     duration_ms=0,
                 ),

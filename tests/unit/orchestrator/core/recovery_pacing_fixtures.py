@@ -49,7 +49,7 @@ def stored(
         identity,
         f"k{number}",
         fingerprint=b"",
-        saga="sample",
+        flow="sample",
         version=1,
         input=INPUT,
         began_ms=NOW_MS,

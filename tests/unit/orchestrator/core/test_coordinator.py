@@ -58,7 +58,7 @@ def refusal(core: Coordinator, effects: Effects):
         ({"key": ""}, "E_INVALID_KEY"),
         ({"key": "x" * 257}, "E_INVALID_KEY"),
         ({"key": "\ud800"}, "E_INVALID_KEY"),
-        ({"saga": "other"}, "E_UNKNOWN_SAGA"),
+        ({"flow": "other"}, "E_UNKNOWN_SAGA"),
         ({"input": encode_plain({"amount": 1.5})}, "E_INVALID_INPUT"),
         ({"input": b"\xc1"}, "E_INVALID_INPUT"),
         ({"duration_ms": -1}, "E_INVALID_INPUT"),
@@ -205,7 +205,7 @@ def test_a_repeat_of_an_accepted_submit_is_never_refused() -> None:
     submit(core, key="another")
     # The shard is full, but the log may already know the key.
     (lookup,) = submit(core).lookups
-    request = SubmitRequest(number=1, key="k", saga="sample", input=encode_plain({}), duration_ms=0)
+    request = SubmitRequest(number=1, key="k", flow="sample", input=encode_plain({}), duration_ms=0)
     begun = Begun(
         make_id(900, 5, 1, 1),
         "k",
@@ -381,7 +381,7 @@ def test_every_entry_of_the_transition_table_gives_the_expected_state(
         make_id(1, 2, 1, 1),
         "k",
         fingerprint=b"",
-        saga="sample",
+        flow="sample",
         version=1,
         input=b"",
         began_ms=1,

@@ -20,7 +20,7 @@ def test_a_submit_is_refused_at_once_and_its_key_is_free_again() -> None:
             (
                 OTHER,
                 SubmitRequest(
-                    number=2, key="k", saga="sample", input=encode_plain({}), duration_ms=0
+                    number=2, key="k", flow="sample", input=encode_plain({}), duration_ms=0
                 ),
             )
         ],

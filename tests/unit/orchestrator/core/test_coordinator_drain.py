@@ -98,7 +98,7 @@ def test_the_child_of_a_subflow_is_admitted() -> None:
     bench = draining()
     call = SubflowCall("0" * 32, "open", is_undo=False, number=1)
     request = SubmitRequest(
-        number=1, key="child", saga="sample", input=encode_plain({}), duration_ms=0, called_by=call
+        number=1, key="child", flow="sample", input=encode_plain({}), duration_ms=0, called_by=call
     )
     (record,) = bench.core.submit([(ReplyTo("subflow", 1), request)], bench.now_ms).records
     assert record.called_by.transaction == call.transaction

@@ -295,7 +295,7 @@ def test_the_begun_record_has_the_deadline_and_the_fingerprint() -> None:
         saga(deadline_ms=7_000, business_key=lambda data: "b" * 300 + str(data.amount))
     )
     (begun,) = bench.submit(data={"amount": 4}).records
-    assert begun.saga == "sample"
+    assert begun.flow == "sample"
     assert begun.version == 1
     assert begun.key == "k"
     assert begun.input == encode_plain({"amount": 4})

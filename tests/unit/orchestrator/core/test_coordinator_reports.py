@@ -213,8 +213,8 @@ def test_a_perform_that_waits_for_a_day_is_parked_with_its_reason() -> None:
 @pytest.mark.parametrize(
     ("paused", "words"),
     [
-        ({"saga": "sample", "service": "", "reason": ""}, "flow 'sample' is paused by ann"),
-        ({"saga": "", "service": "A", "reason": "repair"}, "service 'A' is paused by ann: repair"),
+        ({"flow": "sample", "service": "", "reason": ""}, "flow 'sample' is paused by ann"),
+        ({"flow": "", "service": "A", "reason": "repair"}, "service 'A' is paused by ann: repair"),
     ],
 )
 def test_a_refusal_says_who_paused_what(paused: dict, words: str) -> None:
@@ -230,7 +230,7 @@ def test_a_refusal_says_who_paused_what(paused: dict, words: str) -> None:
 def test_a_message_that_a_pause_holds_back_does_not_time_out() -> None:
     bench = CoreBench()
     bench.begun()
-    bench.core.pause(Pauses(1, [Pause(saga="", service="A", who="", reason="", at_ms=0)]), 1_000)
+    bench.core.pause(Pauses(1, [Pause(flow="", service="A", who="", reason="", at_ms=0)]), 1_000)
     held = bench.tick(5_000)
     assert commands(held) == []
     assert held.log_events == []

@@ -59,6 +59,8 @@ class Recorder(FlowBench):
         super().__init__(flow_of(checkout, services=[cards, shop]))
 
     def order(self):
+        # A shard that has only just taken over starts no order early.
+        self.wait(60_000)
         self._write("caller", "shard", "submit")
         self.submit()
 

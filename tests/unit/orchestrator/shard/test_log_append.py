@@ -51,7 +51,7 @@ def begun(number: int, payload: bytes = b"") -> Begun:
         txn(number),
         f"k{number}",
         fingerprint=b"",
-        saga="s",
+        flow="s",
         version=1,
         input=payload,
         began_ms=1,

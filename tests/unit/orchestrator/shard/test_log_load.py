@@ -18,7 +18,7 @@ def stored(number: int) -> StoredTransaction:
             make_id(1, 3, 1, number),
             f"k{number}",
             fingerprint=b"",
-            saga="s",
+            flow="s",
             version=1,
             input=b"",
             began_ms=1,

@@ -30,7 +30,7 @@ async def start_two(tx: Tx, _: Entry) -> None:
 
 def refusing_bookings(check):
     def checked(versions, request):
-        if request.saga == "booking":
+        if request.flow == "booking":
             raise invalid_input("this release refuses the booking")
         return check(versions, request)
 

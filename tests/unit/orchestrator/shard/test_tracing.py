@@ -90,7 +90,7 @@ class Life:
                 SubmitRequest(
                     number=1,
                     key="k",
-                    saga="order",
+                    flow="order",
                     input=encode_plain({}),
                     duration_ms=0,
                     traceparent=traceparent,
@@ -400,7 +400,7 @@ def test_the_spans_of_a_transaction_that_never_began_are_dropped(
                 SubmitRequest(
                     number=1,
                     key="k",
-                    saga="order",
+                    flow="order",
                     input=encode_plain({}),
                     duration_ms=0,
                     traceparent=PARENT,

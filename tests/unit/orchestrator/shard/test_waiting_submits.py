@@ -15,7 +15,7 @@ from raytx.orchestrator.wire.messages import (
 
 def batch(*sagas: str, looks_up: str = "") -> ClientBatch:
     submits = [
-        SubmitRequest(number=0, key=f"key-{saga}", saga=saga, input=b"", duration_ms=0)
+        SubmitRequest(number=0, key=f"key-{saga}", flow=saga, input=b"", duration_ms=0)
         for saga in sagas
     ]
     lookups = [LookupRequest(0, looks_up, "")] if looks_up else []

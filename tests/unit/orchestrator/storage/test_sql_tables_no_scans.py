@@ -109,7 +109,7 @@ def test_the_log_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
     log.append(Ended(parked, NOW))
     log.store.register_store("payment", "uuid", 1)
     log.store.pause(
-        Act(transaction="", kind=ActKind.PAUSE, who="ann", reason="", at_ms=NOW, saga="order"), NOW
+        Act(transaction="", kind=ActKind.PAUSE, who="ann", reason="", at_ms=NOW, flow="order"), NOW
     )
     log.store.close()
     log.store = LogStore(

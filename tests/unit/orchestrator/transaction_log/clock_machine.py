@@ -43,7 +43,7 @@ class ClockMachine:
             txn,
             txn,
             fingerprint=b"",
-            saga="order",
+            flow="order",
             version=1,
             input=b"",
             began_ms=at_ms,

@@ -235,7 +235,7 @@ async def test_services_report_their_databases(log: TransactionLog) -> None:
                             "short",
                             "k",
                             fingerprint=b"",
-                            saga="",
+                            flow="",
                             version=0,
                             input=b"",
                             began_ms=0,

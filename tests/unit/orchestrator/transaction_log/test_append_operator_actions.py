@@ -198,7 +198,7 @@ def test_pauses_survive_a_restart_and_reach_the_shards(log: Log) -> None:
 def test_actions_older_than_a_year_are_purged_except_for_the_newest(log: Log) -> None:
     for kind in (ActKind.PAUSE, ActKind.RESUME):
         log.store.pause(
-            Act(transaction="", kind=kind, who="ann", reason="why", at_ms=NOW, saga="order"), NOW
+            Act(transaction="", kind=kind, who="ann", reason="why", at_ms=NOW, flow="order"), NOW
         )
     # Each clock reading is this much later than the previous one.
     log.clock = itertools.count(0, 2 * ACTS_KEPT_MS).__next__

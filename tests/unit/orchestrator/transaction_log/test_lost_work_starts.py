@@ -74,7 +74,7 @@ def test_only_a_parent_that_commits_after_the_loss_may_change_an_input(decided_m
 )
 def test_a_batch_from_the_restored_log_gives_its_children_the_same_input(due_ms, step, is_new):
     batch = replace(
-        begun(PARENT, "batch"), saga=BATCH_FLOW, origin=Parent("", "start"), due_ms=due_ms
+        begun(PARENT, "batch"), flow=BATCH_FLOW, origin=Parent("", "start"), due_ms=due_ms
     )
     parent = StoredTransaction(batch, TransactionState.PREPARING)
     assert child_of(parent, step).may_have_new_input is is_new

@@ -119,7 +119,7 @@ def fits(one: TransactionSummary, parked: dict[str, list[Parked]], query: Transa
             for code, service in marks
         )
         and query.state in (None, one.state, "open" if is_open else None)
-        and query.flow in (None, one.saga)
+        and query.flow in (None, one.flow)
         and query.parked in (None, one.parked)
         and query.key in (None, one.key, one.business_key)
         and (query.since_ms is None or one.began_ms >= query.since_ms)
@@ -264,7 +264,7 @@ def test_index_entries_of_a_failed_commit_are_written_again(tmp_path: Path) -> N
         txn,
         "k",
         fingerprint=b"",
-        saga="order",
+        flow="order",
         version=1,
         input=b"",
         began_ms=NOW,

@@ -37,7 +37,7 @@ HISTORY: list[Record] = [
             txn,
             f"key-{txn}",
             fingerprint=b"",
-            saga="order",
+            flow="order",
             version=1,
             input=b"",
             began_ms=NOW,

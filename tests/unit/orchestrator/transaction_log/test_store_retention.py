@@ -16,6 +16,8 @@ from raytx.orchestrator.wire.records import Ended, Parked
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
+from contextlib import closing
+
 from unit.orchestrator.transaction_log.log_bench import (
     ABORT,
     COMMIT,
@@ -141,7 +143,7 @@ def test_purging_removes_transactions_that_ended_before_the_watermark(log: Log, 
     assert reader.by_key("old-3") is None
     assert reader.verify() == []
     reader.close()
-    with sqlite3.connect(log.path) as connection:
+    with closing(sqlite3.connect(log.path)) as connection, connection:
         assert connection.execute("SELECT sequence FROM records").fetchall() == [(51,)]
         assert connection.execute("SELECT COUNT(*) FROM parkings").fetchone() == (0,)
     connection.close()
@@ -168,7 +170,7 @@ def compacted(log: Log) -> tuple[Log, str]:
 
 
 def sequences(log: Log) -> list[int]:
-    with sqlite3.connect(log.path) as connection:
+    with closing(sqlite3.connect(log.path)) as connection, connection:
         found = [
             row[0] for row in connection.execute("SELECT sequence FROM records ORDER BY sequence")
         ]
@@ -250,7 +252,7 @@ def test_damage_to_retained_records_is_found(
     compacted: tuple[Log, str], damage: str, problem: str
 ) -> None:
     log, parked = compacted
-    with sqlite3.connect(log.path) as connection:
+    with closing(sqlite3.connect(log.path)) as connection, connection:
         connection.execute(damage.format(young=make_id(NOW + 59_000, 7, 0, 0)))
     connection.close()
     assert problem.format(parked=parked) in problems(log)

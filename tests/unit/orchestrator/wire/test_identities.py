@@ -18,7 +18,7 @@ def test_the_derivation_never_changes():
 
 
 def test_different_work_has_different_identities():
-    changes = [{}, {"key": "fee/bob"}, {"saga": "refund"}, {"earlier_starts": 1}]
+    changes = [{}, {"key": "fee/bob"}, {"flow": "refund"}, {"earlier_starts": 1}]
     found = [
         child_identity(one, one, replace(START, **c)) for one in (PARENT, OTHER) for c in changes
     ]

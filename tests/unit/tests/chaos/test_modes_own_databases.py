@@ -13,7 +13,7 @@ def records():
             str(value),
             key="",
             fingerprint=b"",
-            saga=FLOW,
+            flow=FLOW,
             version=1,
             input=flow.encode_input(flow.validate_input(given)),
             began_ms=0,

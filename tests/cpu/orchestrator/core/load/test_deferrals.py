@@ -146,7 +146,7 @@ def test_a_pause_only_delays_the_work(define) -> None:
     tick(bench, start_ms=bench.now_ms + 1_000)
     bench.run(
         bench.core.pause(
-            Pauses(1, [Pause(saga="", service="wallet", who="ann", reason="", at_ms=0)]),
+            Pauses(1, [Pause(flow="", service="wallet", who="ann", reason="", at_ms=0)]),
             bench.now_ms,
         )
     )
@@ -164,7 +164,7 @@ def test_a_deadline_just_after_a_pause_does_not_park_the_work(define) -> None:
     tick(bench, start_ms=bench.now_ms + 1_000)
     bench.run(
         bench.core.pause(
-            Pauses(1, [Pause(saga="", service="wallet", who="ann", reason="", at_ms=0)]),
+            Pauses(1, [Pause(flow="", service="wallet", who="ann", reason="", at_ms=0)]),
             bench.now_ms,
         )
     )

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import sqlite3
 from collections.abc import AsyncIterator, Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -247,7 +248,7 @@ async def test_a_query_reads_the_keys_in_order(
     monkeypatch.setattr(store, "KEYS_PAGE", 2)
     await pay(actor, Kind.PREPARE)
     names = ["", "ann", "ann\0", "ann\0b", "zoë", "\U0001f600"]
-    with sqlite3.connect(actor._store.tables.name) as connection:
+    with closing(sqlite3.connect(actor._store.tables.name)) as connection, connection:
         connection.executemany(
             "INSERT OR IGNORE INTO state VALUES (?, x'01', 0)", [(name,) for name in names]
         )

@@ -3,6 +3,7 @@
 # ruff: noqa: F811 - the tests take imported fixtures
 
 import sqlite3
+from contextlib import closing
 
 import msgspec
 import pytest
@@ -30,13 +31,13 @@ from unit.actors.runtime.store_bench import (
 
 
 def tamper(path, sql):
-    with sqlite3.connect(path) as connection:
+    with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute(sql)
     connection.close()
 
 
 def break_page(path, table):
-    with sqlite3.connect(path) as connection:
+    with closing(sqlite3.connect(path)) as connection, connection:
         (page,) = connection.execute(
             "SELECT rootpage FROM sqlite_master WHERE name = ?", (table,)
         ).fetchone()

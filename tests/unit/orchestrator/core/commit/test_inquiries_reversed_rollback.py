@@ -41,7 +41,7 @@ def aborting() -> tuple[Coordinator, str, Effects]:
             (
                 ReplyTo("client", 1),
                 SubmitRequest(
-                    number=1, key="k", saga="sample", input=encode_plain({}), duration_ms=0
+                    number=1, key="k", flow="sample", input=encode_plain({}), duration_ms=0
                 ),
             )
         ],
@@ -139,7 +139,7 @@ def test_a_commit_waits_for_no_other_step() -> None:
             (
                 ReplyTo("client", 1),
                 SubmitRequest(
-                    number=1, key="k", saga="sample", input=encode_plain({}), duration_ms=0
+                    number=1, key="k", flow="sample", input=encode_plain({}), duration_ms=0
                 ),
             )
         ],

@@ -278,7 +278,7 @@ def test_a_failed_locking_step_aborts_at_once_and_cannot_be_caught() -> None:
 def test_a_paused_service_refuses_a_flow_that_may_use_it() -> None:
     bench = FlowBench(with_fallback)
     bench.core.pause(
-        Pauses(1, [Pause(saga="", service="wallet", who="operator", reason="", at_ms=0)]),
+        Pauses(1, [Pause(flow="", service="wallet", who="operator", reason="", at_ms=0)]),
         bench.now_ms,
     )
     assert bench.said(bench.submit()) == ("REJECTED", "E_PAUSED")

@@ -80,7 +80,7 @@ def run_of(function, **records):
         ID,
         "key",
         fingerprint=b"",
-        saga="order",
+        flow="order",
         version=1,
         input=encode_plain({"n": 1}),
         began_ms=BEGAN_MS,

@@ -117,7 +117,7 @@ def test_a_due_sleeper_wakes_although_an_earlier_one_is_waking_already() -> None
     bench = FlowBench(waits)
     for key in "ab":
         bench.submit(key)
-    due = [DueSleeper(transaction=bench.id(key), stage=1, saga="order") for key in "ab"]
+    due = [DueSleeper(transaction=bench.id(key), stage=1, flow="order") for key in "ab"]
     woken = [bench.core.wake(some, bench.now_ms).records for some in (due[:1], due)]
     assert [[one.transaction for one in some] for some in woken] == [[bench.id(k)] for k in "ab"]
 
@@ -145,7 +145,7 @@ def test_a_saga_is_reported_once_its_quota_has_been_full_for_a_while() -> None:
 def test_a_committed_flow_uses_its_quota_only_while_it_waits_to_start_others() -> None:
     transactions = OpenTransactions()
     transactions.by_id["t"] = SimpleNamespace(
-        decided=True, steps={}, begun=SimpleNamespace(saga="a")
+        decided=True, steps={}, begun=SimpleNamespace(flow="a")
     )
     quota = WakeQuota(transactions, 40)
     quota.add("t")
@@ -161,7 +161,7 @@ def test_starts_behind_many_idle_flows_wake_in_batches(idle, room, monkeypatch) 
     quota = WakeQuota(transactions, 4_096)
     for txn in map(str, range(idle)):
         transactions.by_id[txn] = SimpleNamespace(
-            decided=None, waits={}, begun=SimpleNamespace(saga="a")
+            decided=None, waits={}, begun=SimpleNamespace(flow="a")
         )
         quota.add(txn)
     assert quota.measure()["a"] > 0
@@ -179,7 +179,7 @@ def test_starts_stay_on_disk_behind_a_long_queue_at_a_rate_limit(
     quota = WakeQuota(transactions, 4_096)
     flow = SimpleNamespace(
         decided=None,
-        begun=SimpleNamespace(saga="a"),
+        begun=SimpleNamespace(flow="a"),
         waits={"charge": SimpleNamespace(awaits_turn=True)},
         steps={"charge": SimpleNamespace(awaits_outside=not is_set_aside)},
     )

@@ -170,7 +170,7 @@ def test_an_invalid_step_name_is_refused(step: object) -> None:
 def test_a_long_unknown_saga_name_is_truncated_in_the_error() -> None:
     bench = CoreBench()
     effects = bench.core.submit(
-        [(CALLER, SubmitRequest(number=1, key="k", saga="x" * 10_000, input=b"", duration_ms=0))],
+        [(CALLER, SubmitRequest(number=1, key="k", flow="x" * 10_000, input=b"", duration_ms=0))],
         bench.now_ms,
     )
     (lookup,) = effects.lookups

@@ -36,7 +36,7 @@ def test_an_unreadable_input_fails_only_its_own_submit(payload: bytes, *, runnin
         [
             (
                 ReplyTo("client", 2),
-                SubmitRequest(number=2, key="k", saga="sample", input=payload, duration_ms=0),
+                SubmitRequest(number=2, key="k", flow="sample", input=payload, duration_ms=0),
             )
         ],
         NOW_MS,

@@ -183,7 +183,7 @@ def test_a_paused_service_does_not_count_as_down() -> None:
     world.run(1, "order")
     world.pending.include(
         world.core.pause(
-            Pauses(1, [Pause(saga="", service="pay", who="ann", reason="", at_ms=1)]), world.now_ms
+            Pauses(1, [Pause(flow="", service="pay", who="ann", reason="", at_ms=1)]), world.now_ms
         )
     )
     world.run(12)

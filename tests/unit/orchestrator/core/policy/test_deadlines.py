@@ -20,7 +20,7 @@ def test_a_pause_during_an_attempt_is_no_sign_of_trouble(paused, marks):
     bench.submit(origin=Tick("nightly", bench.now_ms + 1))
     bench.run(
         bench.core.pause(
-            Pauses(1, [Pause(saga="", service=paused, who="operator", reason="", at_ms=0)]),
+            Pauses(1, [Pause(flow="", service=paused, who="operator", reason="", at_ms=0)]),
             bench.now_ms,
         )
     )

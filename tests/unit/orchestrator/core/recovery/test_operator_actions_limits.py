@@ -99,7 +99,7 @@ class Shard:
 
     def submit(self) -> str:
         request = SubmitRequest(
-            number=1, key="k", saga="order", input=encode_plain({}), duration_ms=0
+            number=1, key="k", flow="order", input=encode_plain({}), duration_ms=0
         )
         self.apply(self.core.submit([(ReplyTo("c", 1), request)], self.now_ms))
         return self.log[0].transaction

@@ -54,4 +54,4 @@ def test_redrives_leave_the_share_of_ticks_and_children_like_other_delayed_start
         begun = replace(stored_transaction(number).begun, origin=origin, start_ms=1)
         shard.add(opened(begun))
     assert len(shard.unattended) == 3
-    assert shard.started == {begun.saga: {begun.transaction}}
+    assert shard.started == {begun.flow: {begun.transaction}}

@@ -151,7 +151,7 @@ def test_waiting_orders_leave_capacity_for_other_orders_and_for_approvals():
     assert bench.core.overloaded == {"sample": why}
     assert bench.submit(key="one more").lookups[0].default.code == "E_OVERLOADED"
     approval = SubmitRequest(
-        number=1, key="approval", saga="approve", input=encode_plain({}), duration_ms=0
+        number=1, key="approval", flow="approve", input=encode_plain({}), duration_ms=0
     )
     assert codes(bench.core.submit([(ReplyTo("c", 1), approval)], NOW_MS)) == [("Begun", "")]
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -209,7 +210,7 @@ def test_a_missing_database_is_refused_and_not_created(path: Path) -> None:
 
 
 def test_a_newer_schema_is_refused(path: Path) -> None:
-    with sqlite3.connect(path) as connection:
+    with closing(sqlite3.connect(path)) as connection, connection:
         connection.execute("UPDATE meta SET value = 99 WHERE name = 'schema'")
     connection.close()
     assert "newer than this program; upgrade" in refusal(path)
