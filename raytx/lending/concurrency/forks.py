@@ -3,6 +3,7 @@
 uWSGI forks its workers from C. Such a child has a new process id, and is otherwise unchanged.
 """
 
+import ctypes
 import os
 import threading
 from collections.abc import Callable
@@ -53,5 +54,12 @@ def notice_fork() -> None:
             _FORKS.pid = pid
 
 
+def _keep_inherited_threads() -> None:
+    """Python detaches a thread when it frees its object, but a new thread may have that id now."""
+    for thread in list(threading._dangling):  # type: ignore[attr-defined]  # noqa: SLF001 - the only list with ended threads
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(thread))
+
+
+after_silent_fork(_keep_inherited_threads)
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_FORKS.begin)
