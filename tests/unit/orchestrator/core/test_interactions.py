@@ -59,8 +59,8 @@ class Recorder(FlowBench):
         super().__init__(flow_of(checkout, services=[cards, shop]))
 
     def order(self):
-        # A shard that has only just taken over starts no order early.
-        self.wait(60_000)
+        # This is what the actor sets, unless it has been restarted.
+        self.core.early_from_ms = 0
         self._write("caller", "shard", "submit")
         self.submit()
 
