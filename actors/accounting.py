@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused, State
-from raytx.orchestrator.application.participant import LedgerRow
+from raytx.application.participant import LedgerRow
 
 VIOLATIONS_MAX = 100
 # The states of ledger rows.

@@ -30,9 +30,9 @@ from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.service import Service
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.extras import install_extra
-from raytx.orchestrator.rpc.http_connections import (
+from raytx.errors import DefiniteError, ErrorCode, config_error
+from raytx.extras import install_extra
+from raytx.rpc.http_connections import (
     Connections,
     HttpAnswer,
     Signer,
@@ -40,9 +40,9 @@ from raytx.orchestrator.rpc.http_connections import (
     configured_proxy,
     is_http_url,
 )
-from raytx.orchestrator.values.boxes import boxed, model_for
-from raytx.orchestrator.values.codec import codec_of, describe, field_name, parts_of
-from raytx.orchestrator.values.json_documents import json_form, read_model
+from raytx.values.boxes import boxed, model_for
+from raytx.values.codec import codec_of, describe, field_name, parts_of
+from raytx.values.json_documents import json_form, read_model
 
 if TYPE_CHECKING:
     import httpx2

@@ -8,9 +8,9 @@ from typing import Any, Final
 from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
-from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.storage.tables import StoreSnapshot
+from raytx.application.participant import LedgerReader, LedgerRow, ServiceAudit
+from raytx.definitions.service_kind import ServiceKind
+from raytx.storage.tables import StoreSnapshot
 
 # A transaction with more subtransactions than this slows down reads in all sessions.
 SUBTRANSACTIONS_MAX: Final = 64
@@ -75,8 +75,8 @@ class SqlService(Service):
 
         If the deployment was copied to a data directory, the copy lacks the app's tables.
         """
-        from raytx.orchestrator.storage.postgres.app_transaction import call_on_snapshot
-        from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
+        from raytx.storage.postgres.app_transaction import call_on_snapshot
+        from raytx.storage.postgres.snapshot import PostgresSnapshot
 
         if not isinstance(snapshot, PostgresSnapshot):
             return StoreReader(snapshot)

@@ -10,12 +10,12 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.turns.turns_runner import KeyQueues
 from raytx.actors.service import NotYet, Service, State
-from raytx.orchestrator.app_code.coroutines import CallSite, caller_site
-from raytx.orchestrator.definitions.asked import Asked
-from raytx.orchestrator.definitions.definition import check_key
-from raytx.orchestrator.definitions.tx import Tx
-from raytx.orchestrator.limits import TURN_KEYS_MAX
-from raytx.orchestrator.wire.step_names import AT_TURNS, JOIN, TURNS
+from raytx.app_code.coroutines import CallSite, caller_site
+from raytx.definitions.asked import Asked
+from raytx.definitions.definition import check_key
+from raytx.definitions.tx import Tx
+from raytx.limits import TURN_KEYS_MAX
+from raytx.wire.step_names import AT_TURNS, JOIN, TURNS
 
 
 class TurnRequest(BaseModel, frozen=True):

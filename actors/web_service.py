@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.web import definition
+from raytx.errors import config_error
+from raytx.extras import install_extra
 from raytx.hazards.rules import HazardRules
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.extras import install_extra
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.databases.port import LaneSession

@@ -27,7 +27,7 @@ from benchmarks.paired_runs import compare, parser_for
 from raytx import connect
 from raytx.actors.runtime.databases.dialect import POSTGRES, name_in_url
 from raytx.loadgen.workloads.workload import Work
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 
 IN_FLIGHT: Final = 32

@@ -12,8 +12,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Self
 
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.extras import from_extra
+from raytx.errors import config_error
+from raytx.extras import from_extra
 
 with from_extra("mysql", "a test on MySQL"):
     import pymysql

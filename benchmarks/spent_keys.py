@@ -15,9 +15,9 @@ from typing import Final
 from benchmarks.ageing import ENGINES, PURGE_EVERY_S
 from benchmarks.paired_runs import Figures, compare, parser_for, say
 from raytx import Handle
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
+from raytx.storage.sqlite.disk import REAL_FILES
 from tests.aged_shop import PATIENCE_S, AgedShop
 
 WARM_UP_ORDERS: Final = 200

@@ -18,26 +18,26 @@ from raytx.actors.runtime.steps.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.admin.timeline.applied_rules import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender
+from raytx.definitions.definition import DEADLINE_MS_MAX, INPUT_BYTES_MAX
+from raytx.definitions.settings import FaultSettings, Settings
+from raytx.errors import CATALOGUE, PARKED_REMEDY, ErrorCode
 from raytx.hazards.rules import HAZARDS
+from raytx.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
     TRANSITIONS,
     StateEvent,
 )
-from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, INPUT_BYTES_MAX
-from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY, ErrorCode
-from raytx.orchestrator.limits import RESULT_BYTES_MAX
-from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
-from raytx.orchestrator.rpc.open_port import VISITORS_MAX
-from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
 from raytx.orchestrator.shard.log_load import WAITING_MAX
-from raytx.orchestrator.telemetry.event_log import EVENTS
-from raytx.orchestrator.telemetry.metric_names import METRICS
-from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
+from raytx.rpc.open_port import VISITORS_MAX
+from raytx.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
+from raytx.telemetry.event_log import EVENTS
+from raytx.telemetry.metric_names import METRICS
+from raytx.wire.ids import KEY_BYTES_MAX
+from raytx.wire.messages import Kind
+from raytx.wire.records import TransactionState
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 

@@ -5,9 +5,9 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 
+from raytx.definitions.settings import FaultSettings
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.connection.rehearsal import read_faults, switch_faults
-from raytx.orchestrator.definitions.settings import FaultSettings
 
 
 @contextmanager

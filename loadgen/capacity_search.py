@@ -7,12 +7,12 @@ from typing import Final
 
 from rich.console import Console
 
+from raytx.errors import invalid_input
 from raytx.loadgen.clients.arrivals import RATE_MAX, Arrivals
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import PlacedOrders
 from raytx.loadgen.results.schema import CapacityResult, RateResult
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import invalid_input
 
 # The measured duration of each step, unless --duration is given.
 STEP_S: Final = 5.0

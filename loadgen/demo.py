@@ -15,14 +15,14 @@ from rich.table import Column, Table
 
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.in_process.hosts import InProcessDeployment
+from raytx.errors import unreachable_error
 from raytx.loadgen.chaos.find_processes import require_unused
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load import LoadSession
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.results.summary import Summary
-from raytx.orchestrator.errors import unreachable_error
-from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
+from raytx.wire.statuses import ActorStatus, read_statuses
 
 ORDERS = 2_000
 CONCURRENCY = 64

@@ -9,7 +9,7 @@ from typing import Self
 
 from rich.console import Console
 
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 
 
 class Evidence:

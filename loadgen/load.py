@@ -18,7 +18,9 @@ from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.health.bottleneck import find_bottleneck
 from raytx.client.client import Client
 from raytx.client.connecting import connect
+from raytx.definitions.settings import Settings
 from raytx.deploy.connection.rehearsal import HOW_TO_REHEARSE
+from raytx.errors import RaytxError, config_error
 from raytx.loadgen.borrowed_faults import borrowed_faults
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
@@ -35,12 +37,10 @@ from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, 
 from raytx.loadgen.results.summary import Summary, describe_children, explain_open_orders
 from raytx.loadgen.workloads.custom_flow import take_samples
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import RaytxError, config_error
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
-from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
+from raytx.patience import stretched
+from raytx.storage.engines import place_at
+from raytx.wire.statuses import ActorStatus, read_statuses
 
 END_WAIT_S_MAX = 30.0
 EARLY_END_WAIT_S_MAX = 5.0

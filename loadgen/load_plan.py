@@ -12,8 +12,11 @@ from rich.markup import escape
 from rich.table import Table
 
 from raytx.admin.number_text import plain_number
+from raytx.application.app import App
+from raytx.definitions.settings import Settings, Transport, make_settings
 from raytx.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.deploy.connection.attachment import app_path_at
+from raytx.errors import config_error, invalid_input
 from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
 from raytx.loadgen.clients.event_sender import event_bodies
@@ -25,10 +28,7 @@ from raytx.loadgen.workloads.custom_flow import Samples
 from raytx.loadgen.workloads.online_retail_csv import Return, Trace, match_returns, read_trace
 from raytx.loadgen.workloads.retail import DISTINCT_MAX, LineRange, OrderProfile, make_baskets
 from raytx.loadgen.workloads.workload import ShopWorkload, Source, new_run
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
-from raytx.orchestrator.errors import config_error, invalid_input
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.tables.table import TableFormat
 from raytx.testing.run_all import CheckPlan, find_flows
 

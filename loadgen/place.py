@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from raytx.client.client import Client
 from raytx.deploy.connection.attachment import attach
+from raytx.errors import DefiniteError, IndefiniteError, RaytxError, unreachable_error
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import CLIENT, status_of
 from raytx.loadgen.clients.event_sender import sending_events
@@ -26,8 +27,7 @@ from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_talli
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.workloads.baskets import Baskets
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, unreachable_error
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.wire.statuses import ActorStatus
 
 SEED_CONCURRENCY: Final = 8
 READY_S_MAX: Final = 300.0

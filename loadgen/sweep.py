@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from rich.console import Console
 
+from raytx.errors import config_error, invalid_input
 from raytx.loadgen.load import run_load
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import LoadResult
 from raytx.loadgen.results.sweep import describe_run
-from raytx.orchestrator.errors import config_error, invalid_input
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 
 def run_sweep(plans: Sequence[LoadPlan], console: Console) -> Iterator[LoadResult]:

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from raytx.actors.turns import Turns
     from raytx.actors.web_service import Web, WebService
     from raytx.admin.operator import Operator
+    from raytx.application.app import App
+    from raytx.application.participant import LedgerRow, ServiceAudit
+    from raytx.application.schedule import Schedule
     from raytx.client.changes import Change, Changes
     from raytx.client.client import Client
     from raytx.client.connecting import connect
@@ -34,17 +37,14 @@ if TYPE_CHECKING:
         Snapshot,
         Waiting,
     )
-    from raytx.orchestrator.application.app import App
-    from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
-    from raytx.orchestrator.application.schedule import Schedule
-    from raytx.orchestrator.definitions.batch import BatchProgress, BatchResult
-    from raytx.orchestrator.definitions.definition import AbortReason, Context, RollbackOrder, Step
-    from raytx.orchestrator.definitions.event import Event, ReceivedEvent
-    from raytx.orchestrator.definitions.flow import Flow
-    from raytx.orchestrator.definitions.saga import Saga
-    from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-    from raytx.orchestrator.definitions.tx import Abort, StepError, StepFailed, Tx, WaitTimeout
-    from raytx.orchestrator.errors import (
+    from raytx.definitions.batch import BatchProgress, BatchResult
+    from raytx.definitions.definition import AbortReason, Context, RollbackOrder, Step
+    from raytx.definitions.event import Event, ReceivedEvent
+    from raytx.definitions.flow import Flow
+    from raytx.definitions.saga import Saga
+    from raytx.definitions.settings import FaultSettings, Settings
+    from raytx.definitions.tx import Abort, StepError, StepFailed, Tx, WaitTimeout
+    from raytx.errors import (
         DefiniteError,
         ErrorCode,
         IndefiniteError,
@@ -54,8 +54,8 @@ if TYPE_CHECKING:
         RaytxError,
         RefusedForNowError,
     )
-    from raytx.orchestrator.retry import RetryPolicy
     from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+    from raytx.retry import RetryPolicy
 
 __all__ = [
     "Abort",
@@ -157,22 +157,17 @@ _NAMES_BY_MODULE = {
         "Snapshot",
         "Waiting",
     ),
-    "raytx.orchestrator.application.app": ("App",),
-    "raytx.orchestrator.application.participant": ("LedgerRow", "ServiceAudit"),
-    "raytx.orchestrator.application.schedule": ("Schedule",),
-    "raytx.orchestrator.definitions.batch": ("BatchProgress", "BatchResult"),
-    "raytx.orchestrator.definitions.event": ("Event", "ReceivedEvent"),
-    "raytx.orchestrator.definitions.flow": ("Flow",),
-    "raytx.orchestrator.definitions.definition": (
-        "AbortReason",
-        "Context",
-        "RollbackOrder",
-        "Step",
-    ),
-    "raytx.orchestrator.definitions.saga": ("Saga",),
-    "raytx.orchestrator.definitions.settings": ("FaultSettings", "Settings"),
-    "raytx.orchestrator.definitions.tx": ("Abort", "StepError", "StepFailed", "Tx", "WaitTimeout"),
-    "raytx.orchestrator.errors": (
+    "raytx.application.app": ("App",),
+    "raytx.application.participant": ("LedgerRow", "ServiceAudit"),
+    "raytx.application.schedule": ("Schedule",),
+    "raytx.definitions.batch": ("BatchProgress", "BatchResult"),
+    "raytx.definitions.event": ("Event", "ReceivedEvent"),
+    "raytx.definitions.flow": ("Flow",),
+    "raytx.definitions.definition": ("AbortReason", "Context", "RollbackOrder", "Step"),
+    "raytx.definitions.saga": ("Saga",),
+    "raytx.definitions.settings": ("FaultSettings", "Settings"),
+    "raytx.definitions.tx": ("Abort", "StepError", "StepFailed", "Tx", "WaitTimeout"),
+    "raytx.errors": (
         "DefiniteError",
         "ErrorCode",
         "IndefiniteError",
@@ -182,7 +177,7 @@ _NAMES_BY_MODULE = {
         "RaytxError",
         "RefusedForNowError",
     ),
-    "raytx.orchestrator.retry": ("RetryPolicy",),
+    "raytx.retry": ("RetryPolicy",),
     "raytx.orchestrator.transaction_log.queries": ("TransactionQuery", "TransactionSummary"),
 }
 _MODULES = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
@@ -192,7 +187,7 @@ def __getattr__(name: str) -> object:
     from importlib import import_module  # noqa: PLC0415 - not a public name of this package
 
     if name == "__version__":
-        return import_module("raytx.orchestrator.version").VERSION
+        return import_module("raytx.version").VERSION
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = getattr(import_module(_MODULES[name]), name)

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
+    from raytx.application.app import App
     from raytx.client.client import Client
-    from raytx.orchestrator.application.app import App
-    from raytx.orchestrator.definitions.settings import Settings
+    from raytx.definitions.settings import Settings
 
 _WITH_DJANGO = "raytx.testing.pytest_with_django"
 
@@ -89,7 +89,7 @@ def raytx_connect(
 
 
 def _configured(app: App | str) -> App | str:
-    from raytx.orchestrator.application.app import load_app  # noqa: PLC0415 - see above
+    from raytx.application.app import load_app  # noqa: PLC0415 - see above
     from raytx.testing.fakes import unconfigured, without  # noqa: PLC0415
 
     loaded = load_app(app) if isinstance(app, str) else app

@@ -21,8 +21,8 @@ import msgspec
 
 from raytx import Client, connect
 from raytx.cli.main import main
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log import actor as log_actor
+from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import FOR_SERVICES, PostgresServer
 
 DAY_NS: Final = 86_400 * 10**9

@@ -25,8 +25,8 @@ from distribution import (  # noqa: F401 - hooks
 from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
 from raytx.client import copies
-from raytx.orchestrator.definitions.settings import LogLevel
-from raytx.orchestrator.telemetry.event_log import configure_logging
+from raytx.definitions.settings import LogLevel
+from raytx.telemetry.event_log import configure_logging
 from simulation import engine  # noqa: F401 - turns on raytx's own checks
 from simulation.engine.failure_catalogue import FAILURES, Made, Marks
 from subjects import GATE, OTHERS
@@ -113,7 +113,7 @@ def connections_of_copies_closed() -> Generator[None]:
 @pytest.fixture
 def prompt_interruptions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give an endless loop no extra time for being the first of its function."""
-    monkeypatch.setattr("raytx.orchestrator.app_code.cpu_limit.FIRST_S_MIN", 0)
+    monkeypatch.setattr("raytx.app_code.cpu_limit.FIRST_S_MIN", 0)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.storage.processes import ProcessId
+    from raytx.storage.processes import ProcessId
 
 _MARKS = range(2**61, 2**62)
 _LIMIT = re.compile(r"^Max realtime timeout +(\w+)", re.MULTILINE)
@@ -81,7 +81,7 @@ def _find(target: int | psutil.Process | ProcessId | subprocess.Popen[Any]) -> p
 
 
 def _find_recorded(recorded: ProcessId) -> psutil.Process:
-    from raytx.orchestrator.storage.processes import is_alive, is_local  # noqa: PLC0415 - early releases, which make test data, lack it
+    from raytx.storage.processes import is_alive, is_local  # noqa: PLC0415 - early releases, which make test data, lack it
 
     if not is_local(recorded):
         raise StrangerError(f"pid {recorded.pid} is from another pid namespace or another boot")

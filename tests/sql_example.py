@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psycopg
 
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 
 PAGE = (Path(__file__).parents[1] / "docs/reference/other-styles.md").read_text()
 FILES = dict(re.findall(r"```\w+\n(?:#|--) (\S+)\n(.*?)```", PAGE, re.DOTALL))

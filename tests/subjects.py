@@ -79,8 +79,8 @@ TESTS = {
     "state": (
         "conformance/",
         "cpu/actors/runtime/",
-        "cpu/orchestrator/storage/",
-        "cpu/orchestrator/values/",
+        "cpu/storage/",
+        "cpu/values/",
         "integration/failures/test_restore.py",
         "postgres_storage/retention/test_spans.py",
         "postgres_storage/sql_service/",
@@ -90,7 +90,7 @@ TESTS = {
         "stored_data/",
         "system/actors/runtime/handler_state/",
         "system/actors/runtime/handlers/test_quarantine.py",
-        "system/orchestrator/storage/",
+        "system/storage/",
     ),
     "tools": (
         "cpu/docs/test_rules_page.py",
@@ -128,7 +128,7 @@ TESTS = {
         "system/docs/test_shop_guide.py::test_the_projects_",
         "system/docs/test_stripe_guide.py",
         "system/docs/test_subscriptions_guide.py",
-        "system/orchestrator/app_code/",
+        "system/app_code/",
         "system/serve/",
         "system/testing/",
     ),

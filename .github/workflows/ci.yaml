@@ -63,4 +63,4 @@ jobs:
       - run: raytx demo --in-process
       - run: >-
           pytest -W error -k "not postgresql" tests/system/deploy/in_process
-          tests/system/orchestrator/storage/test_system_without_linux.py tests/system/test_pytest_plugin.py
+          tests/system/storage/test_system_without_linux.py tests/system/test_pytest_plugin.py

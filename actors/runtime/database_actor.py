@@ -36,18 +36,18 @@ from raytx.actors.runtime.stored_state.changed_kind import (
     refuse_other_kind,
     unapplied_steps,
 )
-from raytx.orchestrator.definitions.flow import frees_rows_in_outages
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.rpc.transport import worker_actors
-from raytx.orchestrator.storage.place import Loss, lost_period
-from raytx.orchestrator.storage.restores import RECEIPT_MARK
-from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
-from raytx.orchestrator.wire.direct_steps import is_kept
-from raytx.orchestrator.wire.erasure import EraseRequest
-from raytx.orchestrator.wire.identities import service_identity
-from raytx.orchestrator.wire.log_messages import RedoReply
-from raytx.orchestrator.wire.messages import (
+from raytx.definitions.flow import frees_rows_in_outages
+from raytx.definitions.settings import FaultSettings
+from raytx.errors import RaytxError
+from raytx.rpc.transport import worker_actors
+from raytx.storage.place import Loss, lost_period
+from raytx.storage.restores import RECEIPT_MARK
+from raytx.telemetry.event_log import debug_enabled, log_event
+from raytx.wire.direct_steps import is_kept
+from raytx.wire.erasure import EraseRequest
+from raytx.wire.identities import service_identity
+from raytx.wire.log_messages import RedoReply
+from raytx.wire.messages import (
     Command,
     CommandBatch,
     Inquiry,
@@ -58,8 +58,8 @@ from raytx.orchestrator.wire.messages import (
     Status,
     first_ticket,
 )
-from raytx.orchestrator.wire.runs import is_replica
-from raytx.orchestrator.wire.statuses import DatabaseReport, SentStatus, status_fields
+from raytx.wire.runs import is_replica
+from raytx.wire.statuses import DatabaseReport, SentStatus, status_fields
 
 # A silent shard must not make the calls with inquiries pile up.
 INQUIRY_CALLS_MAX: Final = 64

@@ -7,11 +7,11 @@ from typing import Any
 from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.statuses import DatabaseReport
+from raytx.histogram import Histogram
+from raytx.telemetry.metric_names import VOTE_AGE_MS_MAX
+from raytx.telemetry.metrics import MetricsSnapshot
+from raytx.wire.messages import Kind, Status
+from raytx.wire.statuses import DatabaseReport
 
 _KINDS = list(Kind)
 _STATUSES = list(Status)

@@ -29,19 +29,19 @@ from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.actors.runtime.under_test.switched_faults import save_faults, saved_faults
-from raytx.orchestrator.application.participant import Participant, ParticipantSpec
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.batching import LONG_POLL_S, BatchingServer
-from raytx.orchestrator.rpc.shortcuts import Receive
-from raytx.orchestrator.rpc.transport import MakePort, RemoteOwners, service_actor
-from raytx.orchestrator.runtime.actor import Actor
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.erasure import EraseRequest
-from raytx.orchestrator.wire.log_messages import RedoReply
-from raytx.orchestrator.wire.messages import (
+from raytx.application.participant import Participant, ParticipantSpec
+from raytx.definitions.settings import FaultSettings
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.rpc.batching import LONG_POLL_S, BatchingServer
+from raytx.rpc.shortcuts import Receive
+from raytx.rpc.transport import MakePort, RemoteOwners, service_actor
+from raytx.runtime.actor import Actor
+from raytx.storage.engines import place_at
+from raytx.storage.tables import STATE_MIGRATIONS
+from raytx.telemetry.event_log import log_event
+from raytx.wire.erasure import EraseRequest
+from raytx.wire.log_messages import RedoReply
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -54,8 +54,8 @@ from raytx.orchestrator.wire.messages import (
     Status,
     decode_batch,
 )
-from raytx.orchestrator.wire.records import encode
-from raytx.orchestrator.wire.statuses import ActorRefusal, SentStatus, status_fields
+from raytx.wire.records import encode
+from raytx.wire.statuses import ActorRefusal, SentStatus, status_fields
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.tracing import ServiceSpans

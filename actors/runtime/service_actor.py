@@ -39,27 +39,19 @@ from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, UNASKED, Handled, Work, finish_first
 from raytx.actors.runtime.subflows.operation import ShardCalls
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.flow import flows_run_by
-from raytx.orchestrator.definitions.kept_keys import FOR_EVER_MS
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.transport import RemoteOwners, call_until_answered
-from raytx.orchestrator.storage.writer_thread import SHORT_MAX
-from raytx.orchestrator.telemetry.event_log import debug_enabled
-from raytx.orchestrator.wire.erasure import EraseRequest
-from raytx.orchestrator.wire.ids import partition_in
-from raytx.orchestrator.wire.log_messages import RedoReply
-from raytx.orchestrator.wire.messages import (
-    Command,
-    CommandBatch,
-    Kind,
-    QueryBatch,
-    QueryReply,
-    Reply,
-    Status,
-)
-from raytx.orchestrator.wire.statuses import SentStatus, status_fields
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.flow import flows_run_by
+from raytx.definitions.kept_keys import FOR_EVER_MS
+from raytx.definitions.settings import FaultSettings
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.rpc.transport import RemoteOwners, call_until_answered
+from raytx.storage.writer_thread import SHORT_MAX
+from raytx.telemetry.event_log import debug_enabled
+from raytx.wire.erasure import EraseRequest
+from raytx.wire.ids import partition_in
+from raytx.wire.log_messages import RedoReply
+from raytx.wire.messages import Command, CommandBatch, Kind, QueryBatch, QueryReply, Reply, Status
+from raytx.wire.statuses import SentStatus, status_fields
 
 if TYPE_CHECKING:
     pass

@@ -5,9 +5,9 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from raytx.orchestrator.telemetry.traffic_log import TrafficLog
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.telemetry.traffic_log import TrafficLog
+from raytx.values.redaction import redact
+from raytx.wire.messages import Command, Kind, Status
 
 SUMMARY_S: Final = 5
 # The replies that each number of a summary counts.

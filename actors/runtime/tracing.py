@@ -15,9 +15,9 @@ from pydantic import BaseModel
 from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.steps.work import Handled
-from raytx.orchestrator.telemetry.tracer import Tracer, failed, open_tracer, remote_span
-from raytx.orchestrator.wire.messages import Command, Kind, Status
-from raytx.orchestrator.wire.trace_context import parse
+from raytx.telemetry.tracer import Tracer, failed, open_tracer, remote_span
+from raytx.wire.messages import Command, Kind, Status
+from raytx.wire.trace_context import parse
 
 _FAILED = frozenset({Status.ERROR, Status.VIOLATION, Status.FENCED})
 MessageKey = tuple[str, str, Kind, int]

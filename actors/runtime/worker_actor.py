@@ -15,14 +15,14 @@ from raytx.actors.runtime.databases.lanes.worker_messages import (
 )
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.actor import Actor
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
-from raytx.orchestrator.wire.statuses import ActorRefusal, status_fields
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.settings import FaultSettings
+from raytx.errors import DefiniteError
+from raytx.runtime.actor import Actor
+from raytx.storage.engines import place_at
+from raytx.telemetry.event_log import log_event
+from raytx.telemetry.metrics import MetricsSnapshot
+from raytx.wire.statuses import ActorRefusal, status_fields
 
 
 class WorkerSpec(msgspec.Struct, frozen=True):

@@ -37,8 +37,8 @@ from raytx.actors.shop.payment import (
     stored_payment,
 )
 from raytx.actors.shop.payment_intents import KEYS_KEPT_MS, PaymentIntents
-from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.application.participant import LedgerRow, ServiceAudit
+from raytx.wire.ids import began_ms_of
 
 # The payment id of an order that costs nothing.
 FREE = "free"

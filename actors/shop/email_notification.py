@@ -26,7 +26,7 @@ from pydantic import SecretStr
 from raytx.actors.models import Identifier, RefusalCode
 from raytx.actors.service import Refused, State
 from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent, confirmation
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 
 URL_VARIABLE = "RAYTX_SMTP_URL"
 SENDER_VARIABLE = "RAYTX_SMTP_FROM"

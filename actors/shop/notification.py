@@ -21,7 +21,7 @@ from raytx.actors.models import (
     amount_text,
 )
 from raytx.actors.service import Service, State
-from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
+from raytx.application.participant import LedgerRow, ServiceAudit
 
 EMAIL = "email"
 SMS = "sms"

@@ -34,7 +34,7 @@ from raytx.actors.models import (
     Result,
 )
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
+from raytx.application.participant import LedgerRow, ServiceAudit
 
 HELD = "HELD"
 CAPTURED = "CAPTURED"

@@ -28,10 +28,10 @@ from pydantic import SecretStr
 
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.extras import install_extra
-from raytx.orchestrator.retry import CALL_MS_MAX
-from raytx.orchestrator.rpc.http_connections import (
+from raytx.errors import config_error
+from raytx.extras import install_extra
+from raytx.retry import CALL_MS_MAX
+from raytx.rpc.http_connections import (
     Connections,
     HttpAnswer,
     UnknownEffectError,
@@ -39,7 +39,7 @@ from raytx.orchestrator.rpc.http_connections import (
     is_http_url,
     is_local_host,
 )
-from raytx.orchestrator.values.redaction import redact
+from raytx.values.redaction import redact
 
 if TYPE_CHECKING:
     import httpx2

@@ -22,7 +22,7 @@ from raytx.actors.models import (
     ShortText,
 )
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
+from raytx.application.participant import LedgerRow, ServiceAudit
 
 CREATED = "CREATED"
 DISPATCHED = "DISPATCHED"

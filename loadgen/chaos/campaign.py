@@ -22,6 +22,9 @@ from rich.console import Console
 
 from raytx.actors.service import Service
 from raytx.admin.audit.auditor import audit
+from raytx.application.app import App, load_app
+from raytx.definitions.settings import Settings, make_settings
+from raytx.errors import unreachable_error
 from raytx.loadgen.chaos.chaos_workload import APPENDS, WAIT_MS, LoadOptions
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import Targets, require_unused
@@ -41,12 +44,9 @@ from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.workload import new_run
-from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.definitions.settings import Settings, make_settings
-from raytx.orchestrator.errors import unreachable_error
-from raytx.orchestrator.patience import slowdown
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.patience import slowdown
+from raytx.storage.engines import place_at
 
 # Approximate duration of a round in which a node or a database fails.
 ROUND_S = 30.0

@@ -24,6 +24,7 @@ from raytx.checkers.list_append import FLOW, SIDES
 from raytx.checkers.serial_replay import QueryAnswer
 from raytx.client.client import Client
 from raytx.client.handle import AnswerHandle, Handle
+from raytx.errors import RaytxError
 from raytx.loadgen.chaos.recovery_times import NEEDED_BY_ORDERS, RecoveryTimer
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, RecordedClient
 from raytx.loadgen.workloads.appends import Appends
@@ -37,8 +38,7 @@ from raytx.loadgen.workloads.workload import (
     ShopWorkload,
     Work,
 )
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.wire.ids import partition_of_key
 
 BASKETS = 10_000
 # The number of orders reserved as probes. Each is placed once, right after a kill.

@@ -15,6 +15,7 @@ from rich.console import Console
 from rich.markup import escape
 
 from raytx.deploy.connection.attachment import Deployment
+from raytx.errors import invalid_input
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
     ON_ACTORS,
@@ -34,7 +35,6 @@ from raytx.loadgen.chaos.recovery_times import (
 )
 from raytx.loadgen.chaos.report import ChaosView, kills_by_role, spread
 from raytx.loadgen.clients.arrivals import SECONDS_MAX
-from raytx.orchestrator.errors import invalid_input
 
 
 @dataclass(frozen=True, slots=True)

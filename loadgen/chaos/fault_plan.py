@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import cycle, islice
 
-from raytx.orchestrator.errors import invalid_input
+from raytx.errors import invalid_input
 
 
 class FaultKind(StrEnum):

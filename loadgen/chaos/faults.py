@@ -14,8 +14,10 @@ from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 
+from raytx.application.app import load_app
 from raytx.deploy.connection.attachment import attach
 from raytx.deploy.record import POLL_S
+from raytx.errors import ErrorCode, RaytxError, config_error, invalid_input
 from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault, set_options
 from raytx.loadgen.chaos.deploys import Deploys, Releases
 from raytx.loadgen.chaos.fault_plan import (
@@ -44,16 +46,14 @@ from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
 from raytx.loadgen.evidence import Evidence
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Decided
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.storage.engines import place_at
+from raytx.storage.tables import StoreError
 from raytx.testing.disk.sync_shim import SyncShim, can_build
 from raytx.testing.postgres_server import PostgresServer, url_of_all
+from raytx.wire.records import Decided
+from raytx.wire.statuses import read_statuses
 
 _SEPARATE = (
     "is a separate run that starts its own servers: drop --data and the options for other faults"

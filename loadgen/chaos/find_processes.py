@@ -19,11 +19,11 @@ from pathlib import Path
 import psutil
 
 from raytx.deploy.processes.leftovers import processes_of_head
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive
-from raytx.orchestrator.wire.runs import of_start
+from raytx.errors import DefiniteError, ErrorCode, unreachable_error
+from raytx.storage.engines import place_at
+from raytx.storage.place import DeploymentRecord
+from raytx.storage.processes import ProcessId, identify, is_alive
+from raytx.wire.runs import of_start
 
 POLL_S = 0.005
 _LOG_FILE = re.compile(r"(.+)-(\d+)\.jsonl")

@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 from raytx.client.changes import Changes
 from raytx.deploy.record import poll
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.storage.engines import place_at
+from raytx.storage.place import Place
+from raytx.wire.records import Decided, Decision
 
 # The range of a follower's lifetime. It needs about a second to start.
 LIFE_S = (2.0, 10.0)

@@ -12,12 +12,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from pathlib import Path
 
 from raytx.deploy.connection.attachment import Deployment
+from raytx.errors import config_error
 from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, LOSS_KINDS, FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.processes import ProcessId, wait_for_exit
+from raytx.storage.processes import ProcessId, wait_for_exit
 
 SUCCESSOR_S_MAX = 20.0
 STRACE_S_MAX = 6.0

@@ -23,6 +23,7 @@ import msgspec
 
 from raytx.client.client import Client
 from raytx.deploy.connection.attachment import attach
+from raytx.errors import RaytxError, unreachable_error
 from raytx.loadgen.chaos.chaos_workload import (
     ChaosClient,
     ChaosWorkload,
@@ -36,7 +37,6 @@ from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.history import HistoryWriter
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import RaytxError, unreachable_error
 
 # After a restart, the driver places this many of its last orders again.
 REPEATED = 512

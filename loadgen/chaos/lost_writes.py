@@ -10,8 +10,8 @@ from pathlib import Path
 
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import POLL_S, send
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.processes import ProcessId, end_all
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.processes import ProcessId, end_all
 from raytx.testing.disk.sync_shim import SyncShim
 from raytx.testing.postgres_server import PostgresServer
 

@@ -7,9 +7,9 @@ from typing import Annotated, ClassVar, Literal
 
 from typer import Option
 
+from raytx.definitions.settings import Transport
+from raytx.errors import invalid_input
 from raytx.loadgen.workloads.apps import MIXED, example_app
-from raytx.orchestrator.definitions.settings import Transport
-from raytx.orchestrator.errors import invalid_input
 
 Serializable = Annotated[bool, Option("--serializable", help="Run the isolated shop.")]
 

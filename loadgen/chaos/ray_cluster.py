@@ -18,8 +18,8 @@ from typing import Self
 import psutil
 
 from raytx.doctor.cluster import HEALTH_CHECKS, SELF_CHECK, SELF_CHECK_MS
-from raytx.orchestrator.errors import config_error, unreachable_error
-from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
+from raytx.errors import config_error, unreachable_error
+from raytx.storage.processes import ProcessId, end_all, identify
 
 # The Ray resources that mark nodes for actors with a database, and nodes for shards.
 STORE = "raytx_store"

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raytx.checkers.list_append import SIDES
 from raytx.loadgen.chaos.fault_plan import LEAVES_ALIVE, LOSES_DRIVER, FaultKind
-from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.wire.ids import partition_of_key
 
 NEEDED_BY_ORDERS = frozenset({"inventory", "payment", "shipping", "database"})
 NEEDED_TO_COMMIT = NEEDED_BY_ORDERS | set(SIDES)

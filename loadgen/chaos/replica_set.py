@@ -19,11 +19,11 @@ from pathlib import Path
 import psutil
 
 from raytx.deploy.record import START_S_MAX, STOP_S_MAX, poll
+from raytx.errors import config_error, unreachable_error
 from raytx.loadgen.chaos.deploys import Releases
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.ray_cluster import SimulatedMachine, free_port
-from raytx.orchestrator.errors import config_error, unreachable_error
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 
 TAKEOVERS = (FaultKind.NODE, FaultKind.FREEZE, FaultKind.CUT, FaultKind.ROLLOUT)

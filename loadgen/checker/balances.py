@@ -17,16 +17,16 @@ import msgspec
 
 from raytx.actors.shop.prices import FEES
 from raytx.actors.shop.quantities import as_records
+from raytx.application.app import App
+from raytx.application.participant import LedgerRow
 from raytx.loadgen.checker.decisions import Claims
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView, Transactions
 from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, HOLDS, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, RETURN_ITEMS
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.storage.sqlite.database import scratch_database
-from raytx.orchestrator.values.notes import without_notes
-from raytx.orchestrator.wire.records import Begun, Decision
+from raytx.storage.sqlite.database import scratch_database
+from raytx.values.notes import without_notes
+from raytx.wire.records import Begun, Decision
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
 # How each kind of transition changes a balance, per unit. `_CREDITS` lists the operations that

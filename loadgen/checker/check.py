@@ -18,6 +18,8 @@ from typing import Final
 from raytx.actors.runtime.under_test.fault_injection import Draws
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.audit.rules import Check
+from raytx.application.app import App
+from raytx.definitions.settings import FaultSettings
 from raytx.loadgen.checker.balances import (
     Expected,
     NeverNegativeCheck,
@@ -40,11 +42,9 @@ from raytx.loadgen.checker.stores import (
     read_log,
 )
 from raytx.loadgen.clients.history import History, Note
-from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.load.service_limits import SLOW_MS_MAX
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.retry import FINISH_RETRY
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.retry import FINISH_RETRY
+from raytx.wire.messages import Kind, Reply, Status
 
 # Kinds of notes in a history.
 MEASURED = "measured"

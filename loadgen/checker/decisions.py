@@ -5,14 +5,14 @@ from functools import partial
 
 import msgspec
 
+from raytx.application.app import App
+from raytx.application.participant import LedgerRow
+from raytx.errors import ErrorCode
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import ClientCall, History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
+from raytx.wire.ids import began_ms_of, oldest_id
 
 
 class Claims(msgspec.Struct):

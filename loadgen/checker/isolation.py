@@ -24,6 +24,7 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from raytx.application.participant import LedgerRow
 from raytx.checkers.anomalies import Access, ObservedTransaction, find_anomalies
 from raytx.loadgen.checker.balances import transitions_of
 from raytx.loadgen.checker.report import CheckReport, Invariant
@@ -31,7 +32,6 @@ from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import Read
 from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
-from raytx.orchestrator.application.participant import LedgerRow
 
 # The phase of an order that was held and has since disappeared.
 _RELEASED = "RELEASED"

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from raytx.loadgen.clients.history import History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.storage.place import Loss
+from raytx.storage.place import Loss
 
 
 class Failover(NamedTuple):

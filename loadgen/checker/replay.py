@@ -20,14 +20,14 @@ from typing import Any, Final, NamedTuple
 
 from raytx.actors.runtime.handler_state.state import BatchState, OperationState, encode_value
 from raytx.actors.service import NotYet, Operation, Refused, Service, State
+from raytx.application.app import App
+from raytx.application.participant import LedgerRow
+from raytx.definitions.definition import decode_plain
+from raytx.definitions.service_kind import ServiceKind
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.values.codec import stored_reader
+from raytx.storage.engines import place_at
+from raytx.values.codec import stored_reader
 
 
 class StateBefore(NamedTuple):

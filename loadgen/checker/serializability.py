@@ -8,14 +8,14 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
+from raytx.application.app import App
+from raytx.application.participant import LedgerRow
 from raytx.checkers.list_append import SIDES, Observed, Read, check_appends, operations_of
 from raytx.checkers.serial_replay import TakenSnapshot, replay_serially
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Stores, Transactions
 from raytx.loadgen.clients.history import History, RecordedOperation, SnapshotRead
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerRow
 
 SERIAL: Final = "serial replay"
 _COMMITTED: Final = {Answer.COMMITTED: True, Answer.ABORTED: False}

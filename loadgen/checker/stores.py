@@ -14,15 +14,15 @@ from typing import Any, Protocol, runtime_checkable
 
 import msgspec
 
+from raytx.application.app import App
+from raytx.application.participant import LedgerRow
+from raytx.errors import config_error
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
-from raytx.orchestrator.wire import records
-from raytx.orchestrator.wire.ids import epoch_of, oldest_id, partition_of, partition_of_key
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
+from raytx.storage.engines import place_at
+from raytx.wire import records
+from raytx.wire.ids import epoch_of, oldest_id, partition_of, partition_of_key
+from raytx.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
 
 
 @runtime_checkable

@@ -11,9 +11,9 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.values.time_forms import ISO_DATE, read_iso
 from raytx.tables.cells import Numbers, TimeUnit, date_reader, elapsed_reader
 from raytx.tables.table import Table, TableError, TableFormat, open_table, plain_name
+from raytx.values.time_forms import ISO_DATE, read_iso
 
 TIME: Final = "time"
 COUNT: Final = "count"

@@ -10,8 +10,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from raytx.errors import invalid_input
 from raytx.loadgen.clients.arrival_file import Recorded, read_recorded
-from raytx.orchestrator.errors import invalid_input
 from raytx.tables.cells import NS
 from raytx.tables.table import READ_ERRORS, TableError, TableFormat
 

@@ -10,10 +10,10 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RefusedForNowError
 from raytx.loadgen.clients.loop import TICK_S, Flight, Loop, Pending
 from raytx.loadgen.clients.measurements import NS, Tally
 from raytx.loadgen.workloads.workload import Answer, Work
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RefusedForNowError
 
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 2.0

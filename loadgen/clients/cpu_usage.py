@@ -11,7 +11,7 @@ from itertools import pairwise
 
 import psutil
 
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.wire.statuses import ActorStatus
 
 CLIENT = "client"
 # A machine counts as full if its processors were this busy on average.

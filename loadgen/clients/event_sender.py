@@ -10,13 +10,13 @@ from typing import Any, Final
 
 from raytx.client.handle import Handle
 from raytx.client.json_forms import exact_event
+from raytx.definitions.definition import Definition
+from raytx.definitions.flow import Flow
+from raytx.errors import RaytxError, invalid_input
 from raytx.loadgen.clients.history import RecordedClient
 from raytx.loadgen.clients.loop import Port
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import RaytxError, invalid_input
-from raytx.orchestrator.values.json_documents import parse_json
 from raytx.testing.contract.events import bodies_of
+from raytx.values.json_documents import parse_json
 
 # The shortest time between two looks at a flow that waits for something else.
 POLL_S_MIN: Final = 0.05

@@ -29,9 +29,9 @@ import msgspec
 from raytx.checkers.serial_replay import QueryAnswer
 from raytx.client.client import Client
 from raytx.client.handle import Handle
+from raytx.errors import DefiniteError, RaytxError, invalid_input
 from raytx.loadgen.clients.loop import Pending
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
 
 HISTORY_SCHEMA = 1
 # This leaves room for the largest input and results of a transaction.

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.loadgen.clients.arrivals import Schedule
 from raytx.loadgen.clients.loop import TICK_S, Loop, Pending
 from raytx.loadgen.clients.measurements import NS, Second, Tally
 from raytx.loadgen.workloads.workload import Answer, Work
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 
 # Transactions due within this interval are submitted together, because a wake-up costs more than a
 # submit.

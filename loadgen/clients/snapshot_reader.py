@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, cast
 
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
+from raytx.application.app import App
+from raytx.application.participant import LedgerRow
+from raytx.errors import DefiniteError
 from raytx.loadgen.clients.history import HistoryWriter
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 PAUSE_S: Final = 0.02
 # Reading takes at most this fraction of the time, to leave the processors to the deployment.

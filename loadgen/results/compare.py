@@ -8,8 +8,8 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.admin.number_text import plain_number
+from raytx.limits import clipped
 from raytx.loadgen.results.schema import LoadResult
-from raytx.orchestrator.limits import clipped
 
 # Settings that do not matter for a comparison.
 IGNORED: Final = frozenset({"data", "history"})

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from hdrh.histogram import HdrHistogram
 
 from raytx.admin.number_text import plain_number, plural
+from raytx.errors import config_error, invalid_input
+from raytx.extras import install_extra
 from raytx.loadgen.results.schema import LoadResult, SecondResult
 from raytx.loadgen.results.sweep import Sweep, describe_run
-from raytx.orchestrator.errors import config_error, invalid_input
-from raytx.orchestrator.extras import install_extra
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -17,9 +17,9 @@ from pydantic import (
 )
 
 from raytx.admin.number_text import plain_number
-from raytx.orchestrator.definitions.definition import describe
-from raytx.orchestrator.errors import DefiniteError, invalid_input
-from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+from raytx.definitions.definition import describe
+from raytx.errors import DefiniteError, invalid_input
+from raytx.values.text_files import UnreadableFileError, read_text
 
 _FILE_BYTES_MAX = 64 * 1024 * 1024
 

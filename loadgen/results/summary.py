@@ -17,6 +17,7 @@ from rich.text import Text
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.bottleneck import Bottleneck
+from raytx.errors import ErrorCode
 from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES
@@ -26,16 +27,15 @@ from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
 from raytx.loadgen.clients.measurements import NS, RunCounts, Second, Tally
 from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.queries import (
     LIMIT_MAX,
     TransactionQuery,
     TransactionSummary,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.records import Begun
+from raytx.storage.place import Place
+from raytx.wire.messages import Parent
+from raytx.wire.records import Begun
 
 # Invariants whose violation means that a client got a wrong outcome.
 CLIENT_INVARIANTS = (Invariant.KEPT, Invariant.DECIDED, Invariant.EXACTLY_ONCE)

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from raytx.application.app import App
+from raytx.definitions.definition import Definition, encode_plain, named
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.loadgen.workloads.workload import Answer, Feed, Source, Work
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Definition, encode_plain, named
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import NEXT_SAMPLE
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
+from raytx.storage.place import NEXT_SAMPLE
 
 
 def take_samples(data: Path, number: int) -> int:

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, QUANTITY_MAX
+from raytx.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.tables.cells import AmbiguousError, Numbers
 from raytx.tables.table import (
     ENCODING_EXAMPLES,

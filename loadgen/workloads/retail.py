@@ -14,8 +14,8 @@ from functools import cache
 from itertools import accumulate
 from typing import NamedTuple
 
+from raytx.errors import invalid_input
 from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
-from raytx.orchestrator.errors import invalid_input
 
 SKUS = 3_659
 CUSTOMERS = 4_334

@@ -12,9 +12,9 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 from raytx.actors.models import AMOUNT_MINOR_MAX, STOCK_QUANTITY_MAX
+from raytx.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.loadgen.workloads.baskets import Baskets, Line, demand_of
 from raytx.loadgen.workloads.online_retail_csv import Return
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
 PLACE_ORDER = "place_order"
 RETURN_ITEMS = "return_items"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.wire.statuses import RecentDecision
+from raytx.histogram import Histogram
+from raytx.wire.statuses import RecentDecision
 
 # The maximum number of codes counted per flow. Services choose their own refusal codes, and each
 # code creates a time series.

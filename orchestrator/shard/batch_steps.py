@@ -10,17 +10,17 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raytx.orchestrator.definitions.batch import Batch, ChildPositions, Findings
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.rpc.transport import call_until_answered
+from raytx.definitions.batch import Batch, ChildPositions, Findings
+from raytx.errors import ErrorCode
 from raytx.orchestrator.shard.log_load import LoadPort
 from raytx.orchestrator.shard.relay import is_temporary
 from raytx.orchestrator.transaction_log.logged_batch import outcome_of_child, outcome_of_earlier
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.wire.batches import BATCH_SERVICE, CHECK, COUNT, LEFT_OUT, START_REST
-from raytx.orchestrator.wire.identities import child_identity
-from raytx.orchestrator.wire.log_messages import SpentKey
-from raytx.orchestrator.wire.messages import (
+from raytx.rpc.transport import call_until_answered
+from raytx.values.codec import codec_of
+from raytx.wire.batches import BATCH_SERVICE, CHECK, COUNT, LEFT_OUT, START_REST
+from raytx.wire.identities import child_identity
+from raytx.wire.log_messages import SpentKey
+from raytx.wire.messages import (
     Command,
     Kind,
     OutcomeMessage,
@@ -30,9 +30,9 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.receipt_names import name_without_id
-from raytx.orchestrator.wire.records import Begun
-from raytx.orchestrator.wire.sends import StartStep
+from raytx.wire.receipt_names import name_without_id
+from raytx.wire.records import Begun
+from raytx.wire.sends import StartStep
 
 # How many children are submitted, or looked up, before other work gets a chance.
 STARTS_AT_ONCE: Final = 64

@@ -6,11 +6,11 @@ from typing import Any
 from raytx.orchestrator.core.effects import EndedTransaction
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import fate_of
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.direct_steps import is_kept
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import Decided, Decision
-from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
+from raytx.values.redaction import redact
+from raytx.wire.direct_steps import is_kept
+from raytx.wire.messages import Kind
+from raytx.wire.records import Decided, Decision
+from raytx.wire.step_names import BUILT_IN, StepKind
 
 # Enum members are bound to globals for speed, because every step needs them.
 _COMMIT = Kind.COMMIT

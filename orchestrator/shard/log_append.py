@@ -6,18 +6,18 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import (
+from raytx.errors import IndefiniteError
+from raytx.histogram import Histogram
+from raytx.rpc.batching import BATCH_MAX, count_that_fits
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
     EpochRecord,
 )
-from raytx.orchestrator.wire.records import (
+from raytx.wire.records import (
     RECORD_SCHEMA,
     Acknowledged,
     Begun,

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from raytx.orchestrator.core.effects import Lookup
-from raytx.orchestrator.rpc.transport import call_until_answered
-from raytx.orchestrator.wire.log_messages import SpentKey
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.rpc.transport import call_until_answered
+from raytx.wire.log_messages import SpentKey
+from raytx.wire.records import StoredTransaction
 
 BATCH_MAX = 1_024
 WAITING_MAX = 16_384

@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Protocol
 
+from raytx.histogram import Histogram
 from raytx.orchestrator.core.counters import OTHER
-from raytx.orchestrator.histogram import Histogram
 from raytx.orchestrator.shard.scheduler import Scheduler
-from raytx.orchestrator.shared_policy.circuit_breaker import BreakerState
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
-from raytx.orchestrator.wire.statuses import RefusedSubmits
+from raytx.shared_policy.circuit_breaker import BreakerState
+from raytx.telemetry.metrics import MetricsSnapshot
+from raytx.wire.statuses import RefusedSubmits
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

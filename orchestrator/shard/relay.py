@@ -15,13 +15,13 @@ from operator import attrgetter
 
 import msgspec
 
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.rpc.batching import BatchingClient, Channel
-from raytx.orchestrator.rpc.transport import MakePort, shard_actor
-from raytx.orchestrator.wire.batches import given_key
-from raytx.orchestrator.wire.identities import child_identity
-from raytx.orchestrator.wire.ids import partition_of_key
-from raytx.orchestrator.wire.messages import (
+from raytx.errors import ErrorCode
+from raytx.rpc.batching import BatchingClient, Channel
+from raytx.rpc.transport import MakePort, shard_actor
+from raytx.wire.batches import given_key
+from raytx.wire.identities import child_identity
+from raytx.wire.ids import partition_of_key
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
     Command,
@@ -34,9 +34,9 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.receipt_names import OrderName, name_without_id
-from raytx.orchestrator.wire.records import Begun, encode
-from raytx.orchestrator.wire.sends import StartStep, decode_send
+from raytx.wire.receipt_names import OrderName, name_without_id
+from raytx.wire.records import Begun, encode
+from raytx.wire.sends import StartStep, decode_send
 
 # The names of relays begin with this text.
 RELAY_PREFIX = "relay-"

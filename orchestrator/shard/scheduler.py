@@ -10,20 +10,20 @@ import asyncio
 from collections.abc import Callable
 from itertools import islice, takewhile
 
-from raytx.orchestrator.application.cron import MINUTE_MS, tick_text
-from raytx.orchestrator.application.schedule import Schedule
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.transport import RemoteLog, call_until_answered
+from raytx.application.cron import MINUTE_MS, tick_text
+from raytx.application.schedule import Schedule
+from raytx.definitions.definition import Definition
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.shard.relay import Relay, is_temporary
-from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.undone_work import DAY_MS
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.identities import tick_identity
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause
-from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest, Tick
-from raytx.orchestrator.wire.statuses import RunningSchedule
+from raytx.rpc.transport import RemoteLog, call_until_answered
+from raytx.telemetry.event_log import log_event
+from raytx.values.redaction import redact
+from raytx.wire.identities import tick_identity
+from raytx.wire.ids import began_ms_of
+from raytx.wire.log_messages import ScheduleMove, ScheduleState, SkipCause
+from raytx.wire.messages import OutcomeStatus, SubmitRequest, Tick
+from raytx.wire.statuses import RunningSchedule
 
 # More missed ticks than this hold the schedule, because the clock may be wrong.
 MISSED_MAX = 1_000

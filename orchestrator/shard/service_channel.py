@@ -7,13 +7,13 @@ from operator import attrgetter
 
 import msgspec
 
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.rpc.batching import Channel
+from raytx.errors import IndefiniteError
 from raytx.orchestrator.shard.metrics import ShardMeter
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
-from raytx.orchestrator.wire.records import encode
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.rpc.batching import Channel
+from raytx.telemetry.event_log import log_event
+from raytx.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
+from raytx.wire.records import encode
+from raytx.wire.step_names import StepKind
 
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 # Bound to globals for speed, because they are compared with every command.

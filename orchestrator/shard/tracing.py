@@ -27,19 +27,11 @@ import msgspec
 from opentelemetry.trace import Span, SpanKind, StatusCode
 
 from raytx.orchestrator.core.effects import Effects, LogEvent
-from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import (
-    Command,
-    Kind,
-    Parent,
-    Reply,
-    Status,
-    SubmitRequest,
-    Tick,
-)
-from raytx.orchestrator.wire.records import (
+from raytx.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Command, Kind, Parent, Reply, Status, SubmitRequest, Tick
+from raytx.wire.records import (
     Begun,
     Decided,
     Decision,
@@ -54,8 +46,8 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
-from raytx.orchestrator.wire.step_names import BUILT_IN, OWN_SERVICE
-from raytx.orchestrator.wire.trace_context import TraceParent, parse, span_id_of
+from raytx.wire.step_names import BUILT_IN, OWN_SERVICE
+from raytx.wire.trace_context import TraceParent, parse, span_id_of
 
 # The maximum number of events in one open span. A limit is needed because a parked step is retried
 # forever.

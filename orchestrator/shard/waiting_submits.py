@@ -5,8 +5,8 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.runtime.gate import Gate
-from raytx.orchestrator.wire.messages import ClientBatch
+from raytx.runtime.gate import Gate
+from raytx.wire.messages import ClientBatch
 
 
 class Freeze(msgspec.Struct, frozen=True, array_like=True):

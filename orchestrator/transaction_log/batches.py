@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raytx.orchestrator.definitions.batch import BatchProgress
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.definitions.batch import BatchProgress
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.logged_batch import (
     LoggedBatch,
     is_readable_batch,
@@ -15,8 +15,8 @@ from raytx.orchestrator.transaction_log.logged_batch import (
 )
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.batches import batch_key
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.wire.batches import batch_key
+from raytx.wire.records import StoredTransaction
 
 _KEYS_AT_ONCE: Final = 5_000
 

@@ -14,17 +14,17 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.core.flows.progress import FlowProgress
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.batching import count_that_fits
-from raytx.orchestrator.storage.log_rows import decode_record, load_stored, stored_sizes
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.transaction_log.positions import FeedPosition, Positions, expired_error
-from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, FlowRecords, Staged
-from raytx.orchestrator.wire.replacements import plain_name
+from raytx.rpc.batching import count_that_fits
+from raytx.storage.log_rows import decode_record, load_stored, stored_sizes
+from raytx.storage.place import Place
+from raytx.storage.tables import StoreSnapshot
+from raytx.wire.erasure import ERASED
+from raytx.wire.ids import began_ms_of
+from raytx.wire.records import Begun, Decided, Decision, FlowRecords, Staged
+from raytx.wire.replacements import plain_name
 
 RECORDS_MAX: Final = 4_096
 # The size limit for the records of one page, and for its results; a larger commit is read alone.

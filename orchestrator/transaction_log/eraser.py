@@ -10,17 +10,17 @@ from contextlib import closing
 from functools import partial
 from typing import Final, cast
 
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.rpc.transport import MakePort, service_actor
-from raytx.orchestrator.storage.erasure import ErasableTables, erase_ledger_rows
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.errors import RaytxError
 from raytx.orchestrator.transaction_log.erasures import Remaining
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.erasure import EraseRequest, ErasureProgress
-from raytx.orchestrator.wire.records import encode
+from raytx.rpc.transport import MakePort, service_actor
+from raytx.storage.erasure import ErasableTables, erase_ledger_rows
+from raytx.storage.place import Place
+from raytx.storage.tables import StoreError
+from raytx.telemetry.event_log import log_event
+from raytx.wire.erasure import EraseRequest, ErasureProgress
+from raytx.wire.records import encode
 
 RETRY_S_MIN: Final = 0.1
 # An attempt to compact can delay transactions, so a lasting obstacle must not be tried often.

@@ -8,18 +8,13 @@ how much of that work is done, so that a restarted log continues it.
 from collections.abc import Collection
 from typing import Final, NamedTuple, cast
 
-from raytx.orchestrator.storage.erasure import (
-    ErasableTables,
-    Rewrites,
-    batch_rewrites,
-    log_rewrites,
-)
-from raytx.orchestrator.storage.log_rows import stored_act, with_open_parent
-from raytx.orchestrator.storage.tables import LogTables
 from raytx.orchestrator.transaction_log.append import act_row
-from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act
+from raytx.storage.erasure import ErasableTables, Rewrites, batch_rewrites, log_rewrites
+from raytx.storage.log_rows import stored_act, with_open_parent
+from raytx.storage.tables import LogTables
+from raytx.wire.erasure import ForgetRequest, ForgetStatus
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act
 
 # The numbers of the last erasure that was stored, that asked for compaction, and that finished.
 STORED = "erasure"

@@ -10,15 +10,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.runtime.actor import Process
-from raytx.orchestrator.storage.tables import StoreFullError, StoreRejectedError
-from raytx.orchestrator.storage.writer_thread import SHORT_MAX
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.telemetry.watchdog import ProgressCounter
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
+from raytx.histogram import Histogram
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
+from raytx.runtime.actor import Process
+from raytx.storage.tables import StoreFullError, StoreRejectedError
+from raytx.storage.writer_thread import SHORT_MAX
+from raytx.telemetry.event_log import log_event
+from raytx.telemetry.watchdog import ProgressCounter
+from raytx.wire.log_messages import AppendReply, AppendRequest
 
 
 class _Group:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raytx.definitions.batch import Batch, Findings
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.flows.progress import answers_of
-from raytx.orchestrator.definitions.batch import Batch, Findings
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.wire.batches import CHECK, LEFT_OUT, START, START_REST
-from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.log_messages import SpentKey
-from raytx.orchestrator.wire.records import Decision, StoredTransaction
+from raytx.values.codec import codec_of
+from raytx.wire.batches import CHECK, LEFT_OUT, START, START_REST
+from raytx.wire.erasure import ERASED
+from raytx.wire.log_messages import SpentKey
+from raytx.wire.records import Decision, StoredTransaction
 
 
 @dataclass(frozen=True)

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.storage.place import Loss, Place
-from raytx.orchestrator.storage.restores import EARLIER_LOSS_MS, SALES_RESUMED_MS
-from raytx.orchestrator.storage.tables import LOST_MARKS
-from raytx.orchestrator.wire.identities import former_identity, order_mark
-from raytx.orchestrator.wire.records import Begun
+from raytx.storage.place import Loss, Place
+from raytx.storage.restores import EARLIER_LOSS_MS, SALES_RESUMED_MS
+from raytx.storage.tables import LOST_MARKS
+from raytx.wire.identities import former_identity, order_mark
+from raytx.wire.records import Begun
 
 
 class LostOrders(NamedTuple):

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
+from raytx.application.app import App
+from raytx.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 

@@ -2,14 +2,14 @@
 
 from contextlib import closing, suppress
 
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.outside_marks import location_name, marked_progress
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, LOCATION, SOURCE_NOTE
-from raytx.orchestrator.storage.tables import StoreError
+from raytx.errors import RaytxError
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Begun
+from raytx.storage.engines import place_at
+from raytx.storage.outside_marks import location_name, marked_progress
+from raytx.storage.place import Place
+from raytx.storage.restores import DEPLOYMENT_ID, LOCATION, SOURCE_NOTE
+from raytx.storage.tables import StoreError
+from raytx.wire.records import Begun
 
 
 def keys_only_in_source(copy: Place) -> list[str] | None:

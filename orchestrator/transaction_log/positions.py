@@ -19,10 +19,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.storage.log_rows import BRANCHES, expired_commit
-from raytx.orchestrator.storage.tables import LogChanges, LogTables, StoreSnapshot
+from raytx.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.limits import ECHO_CHARS_MAX, clipped
+from raytx.storage.log_rows import BRANCHES, expired_commit
+from raytx.storage.tables import LogChanges, LogTables, StoreSnapshot
 
 # The branch of the records that earlier releases wrote.
 _UNNAMED: Final = "0"

@@ -12,12 +12,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.application.cron import Cron, tick_text
-from raytx.orchestrator.storage.tables import LogChanges, LogTables
+from raytx.application.cron import Cron, tick_text
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, UndoneWork
-from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause, Undone
-from raytx.orchestrator.wire.messages import Tick
-from raytx.orchestrator.wire.records import Decided
+from raytx.storage.tables import LogChanges, LogTables
+from raytx.wire.log_messages import ScheduleMove, ScheduleState, SkipCause, Undone
+from raytx.wire.messages import Tick
+from raytx.wire.records import Decided
 
 _NAME: Final = "schedules"
 

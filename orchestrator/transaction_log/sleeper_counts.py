@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.storage.log_rows import count_queues, split_queue
-from raytx.orchestrator.storage.tables import LogChanges, LogTables, StoreSnapshot
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.storage.log_rows import count_queues, split_queue
+from raytx.storage.tables import LogChanges, LogTables, StoreSnapshot
+from raytx.wire.records import StoredTransaction
 
 Counts = dict[tuple[str, int], int]
 _NAME: Final = "sleepers"

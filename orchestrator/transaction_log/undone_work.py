@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import LogChanges, LogTables
-from raytx.orchestrator.wire.log_messages import Undone
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.errors import ErrorCode
+from raytx.storage.tables import LogChanges, LogTables
+from raytx.wire.log_messages import Undone
+from raytx.wire.records import StoredTransaction
 
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS

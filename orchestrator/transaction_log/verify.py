@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raytx.orchestrator.core.policy.redrive_rules import successor
-from raytx.orchestrator.storage.log_rows import (
+from raytx.orchestrator.transaction_log.sleeper_counts import queue_counts
+from raytx.storage.log_rows import (
     FLOW_KINDS,
     STAGE_KINDS,
     count_queues,
@@ -26,10 +27,9 @@ from raytx.orchestrator.storage.log_rows import (
     load_labels,
     stored_act,
 )
-from raytx.orchestrator.storage.tables import ASLEEP, StoreSnapshot
-from raytx.orchestrator.transaction_log.sleeper_counts import queue_counts
-from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.records import (
+from raytx.storage.tables import ASLEEP, StoreSnapshot
+from raytx.wire.ids import oldest_id
+from raytx.wire.records import (
     DEFERRED_STAGE,
     WAKE_CANCELLED,
     WAKE_SIGNALLED,

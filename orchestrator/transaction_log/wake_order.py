@@ -14,11 +14,11 @@ import zlib
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raytx.orchestrator.storage.log_rows import split_queue
-from raytx.orchestrator.storage.tables import LogChanges, LogTables
 from raytx.orchestrator.transaction_log.wake_queues import Sleeper, WakeQueues
-from raytx.orchestrator.wire.log_messages import DueRequest, DueSleeper
-from raytx.orchestrator.wire.records import DEFERRED_STAGE, WAKE_CANCELLED, WAKE_SIGNALLED, Begun
+from raytx.storage.log_rows import split_queue
+from raytx.storage.tables import LogChanges, LogTables
+from raytx.wire.log_messages import DueRequest, DueSleeper
+from raytx.wire.records import DEFERRED_STAGE, WAKE_CANCELLED, WAKE_SIGNALLED, Begun
 
 # How many sleepers a search reads at once. Each may have an input of several megabytes.
 PAGE_ROWS: Final = 64

@@ -20,10 +20,10 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
 from raytx.orchestrator.transaction_log.sleeper_counts import SleeperCounts
-from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
-from raytx.orchestrator.wire.records import Ended
+from raytx.storage.tables import LogChanges, LogMemory, LogTables
+from raytx.wire.ids import began_ms_of, oldest_id
+from raytx.wire.records import Ended
 
 WATERMARK_EVERY_MS: Final = 1_000
 ENDED_EXEMPT_MAX: Final = 100

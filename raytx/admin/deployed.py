@@ -5,15 +5,15 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+from raytx.application.app import App, load_app
 from raytx.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.deploy.connection.app_outline import AppOutline
-from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.tables import StoreError
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.transaction_log.names import Names, names_of
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
+from raytx.storage.place import Place
+from raytx.storage.tables import StoreError
 
 
 class UnreadableStoreError(IndefiniteError, StoreError):

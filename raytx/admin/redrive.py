@@ -14,6 +14,7 @@ from raytx.admin.deployed import open_log
 from raytx.admin.transactions.listed import redriven_attempts
 from raytx.client.client import Client
 from raytx.client.handle import Handle
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.core.policy.redrive_rules import (
     has_cancel,
     obstacle,
@@ -21,13 +22,12 @@ from raytx.orchestrator.core.policy.redrive_rules import (
     successor,
 )
 from raytx.orchestrator.core.recovery.redrives import ALREADY_REDRIVEN
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
-from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
-from raytx.orchestrator.wire.subflows import PARENT_LABEL
+from raytx.storage.place import Place
+from raytx.wire.messages import ActKind
+from raytx.wire.records import StoredTransaction, TransactionState
+from raytx.wire.subflows import PARENT_LABEL
 
 BATCH: Final = 500
 # Only a few flows are loaded at once, because the records of one flow can take 16 MiB.

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from raytx.admin.transactions.unanswered_calls import UnansweredCall, unanswered_calls
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.shared_policy.provider_keys import LOOKED_UP_CODES, current_attempt
+from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, StoredTransaction
+from raytx.shared_policy.provider_keys import LOOKED_UP_CODES, current_attempt
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act, StoredTransaction
 
 _LOADED_AT_ONCE: Final = 64
 

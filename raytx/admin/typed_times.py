@@ -8,9 +8,9 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-from raytx.orchestrator.errors import DefiniteError, invalid_input
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.values.time_forms import ISO_DATE, read_iso
+from raytx.errors import DefiniteError, invalid_input
+from raytx.limits import ECHO_CHARS_MAX, clipped
+from raytx.values.time_forms import ISO_DATE, read_iso
 
 _DAY_MS = 86_400_000
 _AMOUNT = r"\d{1,9}(?:\.\d{1,3})?"

@@ -20,13 +20,13 @@ from typing import Any, Final, Literal, NamedTuple
 from pydantic import BaseModel
 
 from raytx.actors.service import Refused, SerializableService, Service, State
+from raytx.application.app import App
 from raytx.checkers.anomalies import Access, Anomaly, Found, ObservedTransaction, find_anomalies
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Context, Step
-from raytx.orchestrator.definitions.event import Event
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.definitions.tx import Tx, WaitTimeout
+from raytx.definitions.definition import Context, Step
+from raytx.definitions.event import Event
+from raytx.definitions.flow import Flow
+from raytx.definitions.saga import Saga
+from raytx.definitions.tx import Tx, WaitTimeout
 
 SAGA = "append"
 FLOW = "append_flow"

@@ -16,7 +16,7 @@ from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json
 from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.deploy.connection.attachment import app_path_at
-from raytx.orchestrator.values.redaction import redact
+from raytx.values.redaction import redact
 
 
 def audit(

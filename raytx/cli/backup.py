@@ -33,10 +33,10 @@ from raytx.cli.options import (
 )
 from raytx.cli.output import Typed, print_note, print_result
 from raytx.deploy.connection.attachment import app_path_at
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.errors import DefiniteError, config_error
+from raytx.storage.engines import place_at
+from raytx.storage.place import Place
+from raytx.telemetry.event_log import iso
 
 
 def backup(

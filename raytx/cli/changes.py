@@ -13,9 +13,9 @@ from raytx.cli.output import print_plain
 from raytx.client.changes import Changes, commit_of
 from raytx.client.json_forms import json_commit
 from raytx.deploy.connection.attachment import app_path_at
-from raytx.orchestrator.values.json_styles import NO_STYLES
-from raytx.orchestrator.values.redaction import REDACTED
-from raytx.orchestrator.values.value_types import Secret
+from raytx.values.json_styles import NO_STYLES
+from raytx.values.redaction import REDACTED
+from raytx.values.value_types import Secret
 
 _ENCODER = msgspec.json.Encoder(
     enc_hook=lambda value: REDACTED if isinstance(value, Secret) else str(value)

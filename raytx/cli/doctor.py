@@ -11,6 +11,7 @@ import typer
 from rich.text import Text
 
 from raytx.admin.deployed import deployed_app
+from raytx.application.app import load_app
 from raytx.cli.options import DATA_DEFAULT, Data, Json, option
 from raytx.cli.output import EXIT_BAD, make_table, print_note, print_result
 from raytx.doctor import Health
@@ -23,11 +24,10 @@ from raytx.doctor.installation import (
 )
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_app, examine_own_databases
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import RaytxError
 from raytx.project.settings import app_for_one_process, read_project
+from raytx.storage.engines import place_at
+from raytx.storage.place import Place
 
 _STYLES = {Health.OK: "green", Health.WARN: "yellow", Health.BAD: "bold red"}
 

@@ -20,7 +20,7 @@ from raytx.actors.runtime.under_test.blocked_connections import protect_database
 from raytx.cli.output import print_note, print_plain, result_stream
 from raytx.cli.testing import Effort, Setup
 from raytx.deploy.processes.child_process import python_path
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.project.env_file import NOWHERE, for_tests, leading_nowhere, read_env, set_variables
 from raytx.project.settings import PYPROJECT, Project
 

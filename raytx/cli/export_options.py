@@ -18,10 +18,10 @@ from raytx.admin.data.payment_export import (
     read_export,
 )
 from raytx.admin.typed_times import parse_time
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.values.shell_words import shell_word
+from raytx.errors import invalid_input
 from raytx.tables.cells import DecimalMark
 from raytx.tables.table import TableFormat
+from raytx.values.shell_words import shell_word
 
 
 def _option(name: str, metavar: str | None, about: str) -> Any:

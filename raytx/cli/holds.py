@@ -11,8 +11,8 @@ from raytx.admin.deployed import existing
 from raytx.cli.options import DATA_DEFAULT, Data, Json
 from raytx.cli.output import make_table, print_note, print_result
 from raytx.deploy.databases.own_databases import deployed_databases
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.values.redaction import redact
+from raytx.errors import invalid_input
+from raytx.values.redaction import redact
 
 
 def holds(

@@ -12,9 +12,9 @@ from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import ijson
 
-from raytx.orchestrator.values import json_documents
-from raytx.orchestrator.values.json_documents import check_size, invalid_json, parse_at
-from raytx.orchestrator.values.text_files import compression_of, encoding_of
+from raytx.values import json_documents
+from raytx.values.json_documents import check_size, invalid_json, parse_at
+from raytx.values.text_files import compression_of, encoding_of
 
 _PIECE_CHARS = 16 * 1024
 _SHOWN_CHARS = 20

@@ -20,13 +20,13 @@ from typer import Option
 
 from raytx.cli.options import DATA_DEFAULT, Data, Json, app_to_run, parse_data
 from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors, reserve_stdout
+from raytx.definitions.settings import Transport
+from raytx.errors import config_error, invalid_input
 from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
 from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
 from raytx.loadgen.workloads.online_retail_csv import COLUMNS
 from raytx.loadgen.workloads.retail import parse_lines
-from raytx.orchestrator.definitions.settings import Transport
-from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.tables.cells import DecimalMark, TimeUnit
 from raytx.tables.table import TableFormat, plain_name
 

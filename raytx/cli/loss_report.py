@@ -21,9 +21,9 @@ from raytx.cli.output import complete_commands
 from raytx.cli.settle import settlement_lines
 from raytx.deploy.databases.settle import Settlement
 from raytx.orchestrator.core.policy.loss_rules import BEFORE_REQUEST
-from raytx.orchestrator.storage.place import Loss, lost_period
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.values.redaction import as_written, redact
+from raytx.storage.place import Loss, lost_period
+from raytx.telemetry.event_log import iso
+from raytx.values.redaction import as_written, redact
 
 _UNKNOWN = "an unknown service"
 _ITEMS_SHOWN = 10

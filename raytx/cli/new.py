@@ -17,8 +17,8 @@ import typer
 
 from raytx.cli.options import parse_directory
 from raytx.cli.output import print_note
-from raytx.orchestrator.errors import config_error, invalid_input
-from raytx.orchestrator.extras import installed_distribution
+from raytx.errors import config_error, invalid_input
+from raytx.extras import installed_distribution
 from raytx.project.settings import PYPROJECT
 
 _TEMPLATES: Final = Path(__file__).with_name("templates")

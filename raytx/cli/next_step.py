@@ -7,7 +7,7 @@ from raytx.admin.data.loss_answers import Review
 from raytx.admin.data.loss_status import LossStatus
 from raytx.admin.number_text import plural
 from raytx.cli.export_options import ExportOptions
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.telemetry.event_log import iso
 
 _CATCH_UP = "send the orders, events and cancels of the lost window again"
 _DONE = "nothing: the recovery is complete"

@@ -42,15 +42,15 @@ from raytx.cli.output import (
     print_result,
     progress_bar,
 )
-from raytx.orchestrator.errors import ErrorCode, invalid_input
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.log_rows import StoredAct
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.errors import ErrorCode, invalid_input
 from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
-from raytx.orchestrator.values.json_documents import parse_json
-from raytx.orchestrator.values.redaction import redact
+from raytx.storage.engines import place_at
+from raytx.storage.log_rows import StoredAct
+from raytx.storage.place import Place
+from raytx.telemetry.event_log import iso
+from raytx.values.json_documents import parse_json
+from raytx.values.redaction import redact
 
 Reason = Annotated[str, option("TEXT", "Reason, stored with the action.")]
 Ids = Annotated[

@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from raytx.admin.typed_times import parse_age, parse_time, utc_remark
+from raytx.app_code.import_path import named_path
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.deploy.connection.app_choice import needs_named_app, unnamed_app_error
-from raytx.orchestrator.app_code.import_path import named_path
-from raytx.orchestrator.errors import RaytxError, invalid_input
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
+from raytx.errors import RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, check_query
-from raytx.orchestrator.values.labels import parse_labels
-from raytx.orchestrator.wire.statuses import ActorStatus, SentStatus, read_statuses
+from raytx.patience import stretched
 from raytx.project.settings import read_project
+from raytx.storage.engines import place_at
+from raytx.storage.place import Place
+from raytx.storage.postgres.url import find_url, has_password, is_url
+from raytx.values.labels import parse_labels
+from raytx.wire.statuses import ActorStatus, SentStatus, read_statuses
 
 if TYPE_CHECKING:
     from raytx.client.client import Client

@@ -27,13 +27,13 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.admin.number_text import plural
-from raytx.orchestrator.errors import DefiniteError, RaytxError
-from raytx.orchestrator.extras import beyond_slim
-from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.values.shell_words import shell_word
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.errors import DefiniteError, RaytxError
+from raytx.extras import beyond_slim
+from raytx.rpc.transport import service_of_worker
+from raytx.storage.place import DeploymentRecord
+from raytx.values.redaction import redact
+from raytx.values.shell_words import shell_word
+from raytx.wire.statuses import ActorStatus
 
 EXIT_BAD = 1
 EXIT_WRONG_USE = 2

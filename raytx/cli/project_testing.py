@@ -15,8 +15,8 @@ from raytx.cli.env_for_test import EnvForTest, NeedsOtherVariables, command_line
 from raytx.cli.options import Json
 from raytx.cli.output import print_note
 from raytx.cli.testing import Effort, Setup, prove
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.extras import from_extra
+from raytx.errors import DefiniteError
+from raytx.extras import from_extra
 from raytx.project.settings import PYPROJECT, Project, read_project, require_app
 
 if TYPE_CHECKING:

@@ -9,9 +9,9 @@ import typer
 from raytx.cli.options import DATA_DEFAULT, AnswerTimeout, Data, Json, open_client
 from raytx.cli.output import EXIT_BAD, print_result
 from raytx.client import json_forms
-from raytx.orchestrator.definitions.definition import NAME
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.values.json_documents import parse_json
+from raytx.definitions.definition import NAME
+from raytx.errors import invalid_input
+from raytx.values.json_documents import parse_json
 
 
 def query(

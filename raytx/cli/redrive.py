@@ -27,9 +27,9 @@ from raytx.cli.operate import (
 from raytx.cli.options import Filters, Json, option
 from raytx.cli.output import make_table, print_note, print_result, progress_bar
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
-from raytx.orchestrator.values.redaction import redact
+from raytx.storage.engines import place_at
+from raytx.values.redaction import redact
 
 # Beyond this many transactions, the table has one row for each kind of result.
 ROWS_MAX: Final = 20

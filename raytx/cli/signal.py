@@ -18,9 +18,9 @@ from raytx.cli.options import (
 )
 from raytx.cli.output import print_result
 from raytx.client.json_forms import event_models, exact_event
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.values.json_documents import parse_json
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.storage.place import Place
+from raytx.values.json_documents import parse_json
+from raytx.wire.records import StoredTransaction
 
 
 def signal(

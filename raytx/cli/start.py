@@ -29,8 +29,8 @@ from raytx.cli.submit import (
 )
 from raytx.client.client import Client
 from raytx.client.handle import AnswerHandle
-from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
-from raytx.orchestrator.values.redaction import redact
+from raytx.errors import DefiniteError, RaytxError, invalid_input
+from raytx.values.redaction import redact
 
 Timeout = Annotated[
     float | None,

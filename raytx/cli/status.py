@@ -36,15 +36,15 @@ from raytx.deploy.connection.attachment import Deployment, attach
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.record import describe_restart
 from raytx.deploy.reloads.app_folder import switched_link
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.telemetry.metric_names import METRICS
-from raytx.orchestrator.telemetry.prometheus import has_samples, of_deployment, to_text
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.statuses import SentStatus, read_statuses
+from raytx.errors import RaytxError
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
+from raytx.storage.place import DeploymentRecord, Place
+from raytx.telemetry.event_log import iso
+from raytx.telemetry.metric_names import METRICS
+from raytx.telemetry.prometheus import has_samples, of_deployment, to_text
+from raytx.values.redaction import redact
+from raytx.wire.statuses import SentStatus, read_statuses
 
 _STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
@@ -279,7 +279,7 @@ def metrics(
 
 
 def shipped(name: str) -> str:
-    return files("raytx.orchestrator.telemetry").joinpath(name).read_text(encoding="utf-8")
+    return files("raytx.telemetry").joinpath(name).read_text(encoding="utf-8")
 
 
 def tables(metrics_of: dict[str, Any]) -> RenderableType:

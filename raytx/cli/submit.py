@@ -25,6 +25,8 @@ from rich.text import Text
 
 from raytx.admin.deployed import open_log
 from raytx.admin.number_text import plural
+from raytx.app_code.user_code import describe_failure, fresh_context
+from raytx.application.app import App
 from raytx.cli import output
 from raytx.cli.json_file import read_documents
 from raytx.cli.options import (
@@ -42,28 +44,15 @@ from raytx.client import spelling
 from raytx.client.client import Client
 from raytx.client.handle import Handle, Outcome, Waiting
 from raytx.client.json_forms import json_outcome, needs_log
-from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import (
-    DEADLINE_MS_MAX,
-    Definition,
-    check_key,
-    describe,
-)
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    IndefiniteError,
-    RaytxError,
-    invalid_input,
-)
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.values.codec import field_name, input_reader
-from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.values.text_files import decompressed
+from raytx.definitions.definition import DEADLINE_MS_MAX, Definition, check_key, describe
+from raytx.definitions.flow import Flow
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, invalid_input
+from raytx.limits import clipped
+from raytx.storage.engines import place_at
+from raytx.values.codec import field_name, input_reader
+from raytx.values.json_documents import exact_input, with_shortest_numbers
+from raytx.values.redaction import redact
+from raytx.values.text_files import decompressed
 
 # The limit is a quarter of one shard's capacity. It also bounds how many transactions of a long
 # file are held in memory.

@@ -26,13 +26,13 @@ from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.cli.output import styled_state
 from raytx.deploy.connection.attachment import attach
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.telemetry.metrics import MetricsWindow
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
+from raytx.errors import RaytxError
+from raytx.rpc.transport import service_of_worker
+from raytx.storage.engines import place_at
+from raytx.telemetry.event_log import iso
+from raytx.telemetry.metrics import MetricsWindow
+from raytx.values.redaction import redact
+from raytx.wire.statuses import ActorStatus, read_statuses
 
 LOG = "log"
 ORCHESTRATOR = "orchestrator"

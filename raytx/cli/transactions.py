@@ -28,12 +28,12 @@ from raytx.cli.options import (
     statuses_if_running,
 )
 from raytx.cli.output import print_note, print_result, styled_state
-from raytx.orchestrator.limits import escape_control_characters
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.limits import escape_control_characters
 from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
-from raytx.orchestrator.values.redaction import as_written, redact, redact_declared, redact_summary
+from raytx.storage.place import Place
+from raytx.telemetry.event_log import iso
+from raytx.values.redaction import as_written, redact, redact_declared, redact_summary
 
 WIDE = 130
 # A transaction normally ends within this time after its decision.

@@ -13,10 +13,10 @@ from raytx.admin.timeline.history import TimelineEvent, log_events
 from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, Data, Filters, Json
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note
-from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.reader import Change, LogFollower
-from raytx.orchestrator.values.redaction import as_written
+from raytx.telemetry.event_log import iso
+from raytx.values.redaction import as_written
 
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
 

@@ -28,11 +28,11 @@ from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_to_run, option
 from raytx.deploy.code_copy import prefer_deployed_code
 from raytx.deploy.connection.attachment import app_path_at
 from raytx.deploy.loopback import is_loopback
-from raytx.orchestrator.errors import config_error, unreachable_error
-from raytx.orchestrator.extras import install_extra
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
+from raytx.errors import config_error, unreachable_error
+from raytx.extras import install_extra
+from raytx.storage.engines import place_at
+from raytx.storage.place import Place
+from raytx.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
 from raytx.web_safety.token_file import (
     API_TOKEN_FILE,
     CONSOLE_TOKEN_FILE,

@@ -10,15 +10,14 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.queries.query import query_named_by
+from raytx.app_code.user_code import fresh_context
 from raytx.client.query_sender import SnapshotQuery
+from raytx.definitions.asked import EPOCH, MS
+from raytx.definitions.definition import INPUT_BYTES_MAX, NAME, check_key, in_ms
+from raytx.definitions.event import Event, check_item
 from raytx.deploy.connection.attachment import Deployment
-from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.core.load.admission import check_deadline
-from raytx.orchestrator.definitions.asked import EPOCH, MS
-from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX, NAME, check_key, in_ms
-from raytx.orchestrator.definitions.event import Event, check_item
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input, wrong_type
-from raytx.orchestrator.limits import (
+from raytx.errors import DefiniteError, ErrorCode, invalid_input, wrong_type
+from raytx.limits import (
     ECHO_CHARS_MAX,
     EVENT_BYTES_MAX,
     FLOW_WAIT_DAYS_MAX,
@@ -26,13 +25,14 @@ from raytx.orchestrator.limits import (
     clipped,
     is_encodable,
 )
+from raytx.orchestrator.core.load.admission import check_deadline
 from raytx.orchestrator.transaction_log.names import unknown_name
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_query
-from raytx.orchestrator.values.boxes import Box, boxed
-from raytx.orchestrator.values.codec import encode_data
-from raytx.orchestrator.values.named_tuples import ARGUMENTS, Layouts
-from raytx.orchestrator.values.parameters import Parameters, packed, request_of, why_ambiguous
-from raytx.orchestrator.wire.ids import is_id
+from raytx.values.boxes import Box, boxed
+from raytx.values.codec import encode_data
+from raytx.values.named_tuples import ARGUMENTS, Layouts
+from raytx.values.parameters import Parameters, packed, request_of, why_ambiguous
+from raytx.wire.ids import is_id
 
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
 QUERY_S_MAX = 24 * 60 * 60

@@ -7,10 +7,10 @@ from typing import Final
 
 from raytx.client.handle import Handle
 from raytx.client.series import POLL_S, reading
-from raytx.orchestrator.definitions.batch import BatchProgress
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
-from raytx.orchestrator.storage.place import Place
+from raytx.definitions.batch import BatchProgress
+from raytx.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.transaction_log.batches import BatchChildren, find_batch
+from raytx.storage.place import Place
 
 # A batch is stored just after its parent has committed, so a caller may be too early at first.
 TRIES_MAX: Final = 20

@@ -7,6 +7,8 @@ import sys
 import time
 from pathlib import Path
 
+from raytx.app_code.user_code import use_decimal_context
+from raytx.application.app import App, app_module_being_loaded, load_app
 from raytx.client.client import Client
 from raytx.client.green_threads import refuse_green_threads
 from raytx.client.ignored_settings import check_joined
@@ -18,6 +20,7 @@ from raytx.client.locate import (
     named_directory,
 )
 from raytx.client.standby import Standby
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.app_definitions import LEFT_OUT
 from raytx.deploy.code_copy import DeployedCode, read_code
 from raytx.deploy.connection.attachment import (
@@ -34,18 +37,15 @@ from raytx.deploy.input_rules import decimal_context_of
 from raytx.deploy.record import poll, still_starting
 from raytx.deploy.reloads.reload import reload_code
 from raytx.deploy.successor import COPIED
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.lending.concurrency.forks import notice_fork
-from raytx.orchestrator.app_code.user_code import use_decimal_context
-from raytx.orchestrator.application.app import App, app_module_being_loaded, load_app
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.owner_lock import is_in_development
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.processes import ProcessId
-from raytx.orchestrator.telemetry.event_log import tell_program
-from raytx.orchestrator.values.shell_words import shell_word
+from raytx.patience import stretched
+from raytx.storage.engines import place_at
+from raytx.storage.owner_lock import is_in_development
+from raytx.storage.place import Place
+from raytx.storage.processes import ProcessId
+from raytx.telemetry.event_log import tell_program
+from raytx.values.shell_words import shell_word
 
 # The app that this program last gave to each deployment that it has started on Ray, by supervisor.
 _STARTED: dict[ProcessId, App] = {}

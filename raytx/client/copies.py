@@ -10,6 +10,7 @@ import decimal
 import threading
 from typing import Any, NamedTuple
 
+from raytx.app_code.user_code import use_decimal_context
 from raytx.client.client import Client
 from raytx.client.connection import Connection
 from raytx.client.open_clients import CLIENTS
@@ -17,11 +18,10 @@ from raytx.client.outbox import Outbox
 from raytx.deploy.connection.app_choice import needs_named_app
 from raytx.deploy.connection.attachment import Deployment, join_running
 from raytx.deploy.input_rules import decimal_context_of
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.hazards.rules import DEFAULT_RULES, HazardRules
 from raytx.lending.concurrency.forks import after_fork
-from raytx.orchestrator.app_code.user_code import use_decimal_context
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 
 class _Origin(NamedTuple):

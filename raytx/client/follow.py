@@ -26,9 +26,9 @@ from raytx.client.handle import (
     resolve,
     waiting_of,
 )
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
-from raytx.orchestrator.wire.ids import input_fingerprint
-from raytx.orchestrator.wire.messages import (
+from raytx.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
+from raytx.wire.ids import input_fingerprint
+from raytx.wire.messages import (
     ActRequest,
     CancelRequest,
     LookupRequest,

@@ -5,7 +5,7 @@ A client's event loop blocks its thread in C code, which would freeze every gree
 
 import sys
 
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 
 # Each library, the module that does its patching, and that module's test for a patched module.
 _PATCHERS = (

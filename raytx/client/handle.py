@@ -17,11 +17,9 @@ from typing import Any, Protocol, Self, cast
 
 from pydantic import BaseModel, ValidationError
 
-from raytx.lending.concurrency.forks import after_silent_fork
-from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
-from raytx.orchestrator.core.flows.progress import results_so_far
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.errors import (
+from raytx.app_code.user_code import describe_failure, fresh_context
+from raytx.definitions.definition import decode_plain
+from raytx.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
@@ -31,16 +29,18 @@ from raytx.orchestrator.errors import (
     RefusedForNowError,
     wrong_type,
 )
-from raytx.orchestrator.telemetry.event_log import tell_program
-from raytx.orchestrator.values.boxes import unboxed
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.notes import decode_with_types
-from raytx.orchestrator.values.plain import decode_for_caller
-from raytx.orchestrator.values.readers import describe
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.lending.concurrency.forks import after_silent_fork
+from raytx.orchestrator.core.flows.progress import results_so_far
+from raytx.telemetry.event_log import tell_program
+from raytx.values.boxes import unboxed
+from raytx.values.codec import codec_of
+from raytx.values.notes import decode_with_types
+from raytx.values.plain import decode_for_caller
+from raytx.values.readers import describe
+from raytx.values.redaction import redact
+from raytx.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.wire.reasons import Reason
+from raytx.wire.records import StoredTransaction
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SHOWN = ("status", "key", "transaction", "results", "results_missing")

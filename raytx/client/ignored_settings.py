@@ -2,11 +2,11 @@
 
 import logging
 
+from raytx.definitions.settings import FaultSettings, Settings
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.connection.rehearsal import read_faults
-from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.errors import config_error
+from raytx.telemetry.event_log import tell_program
 
 
 def check_joined(deployment: Deployment, settings: Settings | None, address: str | None) -> None:

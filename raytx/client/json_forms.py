@@ -12,6 +12,9 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.service import Refused, Service
+from raytx.app_code.user_code import fresh_context
+from raytx.application.app import App
+from raytx.application.app_styles import flow_source, result_source, value_model
 from raytx.client.handle import (
     Outcome,
     QueryHandle,
@@ -21,34 +24,22 @@ from raytx.client.handle import (
     encoded_answers,
 )
 from raytx.client.spelling import check_names, typo_in_event
-from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.app_styles import flow_source, result_source, value_model
-from raytx.orchestrator.definitions.asked import HandlerKind, Target
-from raytx.orchestrator.definitions.definition import Definition, Step
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.definitions.asked import HandlerKind, Target
+from raytx.definitions.definition import Definition, Step
+from raytx.definitions.flow import Flow
+from raytx.errors import invalid_input
 from raytx.orchestrator.transaction_log.commits import FeedCommit
-from raytx.orchestrator.values.json_documents import (
-    exact_input,
-    has_exact_numbers,
-    with_shortest_numbers,
-)
-from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles, style_of
-from raytx.orchestrator.values.readers import encoded_reader, misfit
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.values.schemas import is_plain_in_json
-from raytx.orchestrator.values.stored_json import stored_json
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.records import (
-    FlowRecords,
-    LoggedStep,
-    StoredTransaction,
-    TransactionState,
-)
-from raytx.orchestrator.wire.replacements import plain_name
-from raytx.orchestrator.wire.step_names import PIVOT_PREFIX
+from raytx.telemetry.event_log import iso
+from raytx.values.json_documents import exact_input, has_exact_numbers, with_shortest_numbers
+from raytx.values.json_styles import NO_STYLES, JsonStyles, style_of
+from raytx.values.readers import encoded_reader, misfit
+from raytx.values.redaction import redact
+from raytx.values.schemas import is_plain_in_json
+from raytx.values.stored_json import stored_json
+from raytx.wire.ids import began_ms_of
+from raytx.wire.records import FlowRecords, LoggedStep, StoredTransaction, TransactionState
+from raytx.wire.replacements import plain_name
+from raytx.wire.step_names import PIVOT_PREFIX
 
 # Maps each label to a service, a query and a request.
 Queries = Mapping[str, tuple[str, str, Any]]

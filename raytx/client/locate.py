@@ -4,12 +4,12 @@ import os
 import sys
 from pathlib import Path
 
-from raytx.orchestrator.application.app import App, app_of_script
-from raytx.orchestrator.application.app_names import has_main_guard, importable, path_of
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.url import is_url
-from raytx.orchestrator.values.class_names import MAIN, name_of_script
+from raytx.application.app import App, app_of_script
+from raytx.application.app_names import has_main_guard, importable, path_of
+from raytx.errors import DefiniteError, ErrorCode, config_error
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.url import is_url
+from raytx.values.class_names import MAIN, name_of_script
 
 IN_PROCESS = "RAYTX_IN_PROCESS"
 

@@ -13,7 +13,7 @@ from typing import Protocol
 from raytx.client.connection import Connection, InheritedConnection
 from raytx.deploy.connection.attachment import Deployment
 from raytx.lending.concurrency.forks import after_fork, notice_fork
-from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
+from raytx.rpc.connection import leave_sessions_to_parent
 
 
 class OpenClient(Protocol):

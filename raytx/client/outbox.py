@@ -12,18 +12,12 @@ from typing import Any, Final
 
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle, Pending
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, unreachable_error
 from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, tagged
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    IndefiniteError,
-    RaytxError,
-    unreachable_error,
-)
-from raytx.orchestrator.patience import Patience
-from raytx.orchestrator.rpc.batching import BATCH_MAX
-from raytx.orchestrator.telemetry.event_log import tell_program
-from raytx.orchestrator.wire.messages import SubmitRequest
+from raytx.patience import Patience
+from raytx.rpc.batching import BATCH_MAX
+from raytx.telemetry.event_log import tell_program
+from raytx.wire.messages import SubmitRequest
 
 # A closing client gives up when the deployment has confirmed nothing for this long.
 HAND_OVER_S = 10.0

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.client.follow import RETRY_S_MAX, RETRY_S_MIN, backoff
 from raytx.client.handle import QueryHandle, Snapshot, snapshot_of
-from raytx.orchestrator.errors import (
+from raytx.errors import (
     CATALOGUE,
     DefiniteError,
     ErrorCode,
@@ -27,10 +27,10 @@ from raytx.orchestrator.errors import (
     RaytxError,
     unreachable_error,
 )
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.rpc.batching import BatchingClient, Channel
-from raytx.orchestrator.rpc.transport import ActorPort
-from raytx.orchestrator.wire.messages import (
+from raytx.limits import ECHO_CHARS_MAX, clipped
+from raytx.rpc.batching import BatchingClient, Channel
+from raytx.rpc.transport import ActorPort
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     Position,
     QueryBatch,
@@ -38,7 +38,7 @@ from raytx.orchestrator.wire.messages import (
     QueryReplyBatch,
     QueryRequest,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.wire.records import encode
 
 # The maximum number of unanswered queries per client.
 WAITING_MAX = 10_000

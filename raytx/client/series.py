@@ -7,16 +7,16 @@ from functools import partial
 from typing import Final
 
 from raytx.client.handle import Handle, Outcome
-from raytx.orchestrator.definitions.batch import Batch
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input, unreachable_error
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
-from raytx.orchestrator.storage.tables import StoreError
+from raytx.definitions.batch import Batch
+from raytx.errors import DefiniteError, ErrorCode, invalid_input, unreachable_error
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
-from raytx.orchestrator.wire.sends import StartStep, decode_send
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.storage.place import Place
+from raytx.storage.sqlite.forks import FORK_GATE
+from raytx.storage.tables import StoreError
+from raytx.wire.erasure import ERASED
+from raytx.wire.records import StoredTransaction, TransactionState
+from raytx.wire.sends import StartStep, decode_send
+from raytx.wire.step_names import StepKind
 
 POLL_S: Final = 0.05
 _MAY_CONTINUE: Final = "series may continue: name a more recent transaction of the series"

@@ -17,12 +17,12 @@ from typing import Any, NamedTuple, Union, get_args, get_origin
 from pydantic import BaseModel, RootModel, ValidationError
 from pydantic.fields import FieldInfo
 
-from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.values.boxes import Box
-from raytx.orchestrator.values.codec import encoded_reader, field_name
-from raytx.orchestrator.values.comparison import fields_of
-from raytx.orchestrator.values.schemas import nodes, schema_of
+from raytx.app_code.user_code import fresh_context
+from raytx.errors import invalid_input
+from raytx.values.boxes import Box
+from raytx.values.codec import encoded_reader, field_name
+from raytx.values.comparison import fields_of
+from raytx.values.schemas import nodes, schema_of
 
 # A name counts as a misspelling of another name if their `difflib` ratio is at least this high.
 _SIMILAR = 0.8

@@ -5,14 +5,14 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
+from raytx.application.app import App
+from raytx.definitions.settings import Settings
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.in_process.hosts import share_or_start
 from raytx.deploy.in_process.takeover_check import why_unfit
 from raytx.deploy.record import poll
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
-from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.telemetry.event_log import tell_program
 
 # How long a program that cannot run the deployment waits for another one to take it over.
 OTHERS_S_MAX = 3.0

@@ -11,12 +11,12 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
+from raytx.app_code.user_code import describe_failure, fresh_context
 from raytx.client.arguments import encoded_data
 from raytx.client.follow import RETRY_S_MAX
+from raytx.definitions.definition import INPUT_BYTES_MAX, Definition
 from raytx.deploy.connection.attachment import Deployment
-from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
-from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX, Definition
-from raytx.orchestrator.errors import (
+from raytx.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
@@ -25,14 +25,14 @@ from raytx.orchestrator.errors import (
     invalid_input,
     unreachable_error,
 )
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.rpc.transport import shard_actor
-from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
-from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.added_fields import differing_defaults
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.plain import decode_plain
+from raytx.patience import stretched
+from raytx.rpc.transport import shard_actor
+from raytx.storage.sqlite.forks import FORK_GATE
+from raytx.storage.tables import StoreError
+from raytx.values.added_fields import differing_defaults
+from raytx.values.codec import codec_of
+from raytx.values.plain import decode_plain
 
 ASK_S_MAX: Final = 2.0
 # A validator that raises one of these has not judged the input.

@@ -7,11 +7,11 @@ from functools import partial
 
 from raytx.client.follow import Room
 from raytx.deploy.gateway_client import WaitReason
-from raytx.orchestrator.errors import RaytxError, unreachable_error
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
-from raytx.orchestrator.storage.tables import StoreError
+from raytx.errors import RaytxError, unreachable_error
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.place import Place
+from raytx.storage.sqlite.forks import FORK_GATE
+from raytx.storage.tables import StoreError
 
 IN_FLIGHT_MAX = 256
 

@@ -14,14 +14,8 @@ from raytx.client.follow import RETRY_S_MAX
 from raytx.client.handle import Handle
 from raytx.client.start_inputs import StartInput, code_differs
 from raytx.deploy.connection.attachment import Deployment
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    RaytxError,
-    RefusedForNowError,
-    unreachable_error,
-)
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import DefiniteError, ErrorCode, RaytxError, RefusedForNowError, unreachable_error
+from raytx.storage.place import Place
 
 
 class Start:

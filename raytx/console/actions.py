@@ -17,11 +17,11 @@ from raytx.console.pages import Site, describe_error, operator_of, reason_of
 from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
 from raytx.console.schemas import expected_in, skeleton_of
 from raytx.console.security import RequestRefused
-from raytx.orchestrator.errors import ErrorCode, RaytxError, invalid_input
+from raytx.errors import ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
-from raytx.orchestrator.values.json_documents import parse_json
-from raytx.orchestrator.wire.batches import BATCH_FLOW
-from raytx.orchestrator.wire.ids import is_id
+from raytx.values.json_documents import parse_json
+from raytx.wire.batches import BATCH_FLOW
+from raytx.wire.ids import is_id
 
 # The maximum number of transactions in one action.
 TRANSACTIONS_MAX = 500

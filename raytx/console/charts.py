@@ -15,9 +15,9 @@ from typing import NamedTuple
 from raytx.admin.number_text import format_duration, plain_number, plural, short_number
 from raytx.admin.timeline.chart import Scale, TimelineTrack, TrackPhase, times_of, tracks
 from raytx.admin.timeline.history import Timeline
-from raytx.orchestrator.telemetry.event_log import Traceback
-from raytx.orchestrator.telemetry.metrics import MetricsWindow
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.telemetry.event_log import Traceback
+from raytx.telemetry.metrics import MetricsWindow
+from raytx.wire.statuses import ActorStatus
 
 # Rates and percentiles are computed over a window of this length.
 WINDOW_MS = 5_000

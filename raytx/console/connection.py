@@ -9,16 +9,16 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raytx.admin.operator import TIMEOUT_S, Operator
+from raytx.app_code.user_code import describe_failure
 from raytx.client.client import Client
 from raytx.console.charts import ChartSample, Point, RecentMetrics
+from raytx.definitions.event import Event
 from raytx.deploy.connection.attachment import Deployment, attach
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.definitions.event import Event
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.metrics import MetricsWindow
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.patience import stretched
+from raytx.storage.place import Place
+from raytx.telemetry.metrics import MetricsWindow
+from raytx.wire.statuses import read_statuses
 
 SAMPLE_S = 1.0
 # How long a sample waits for the slowest actor.

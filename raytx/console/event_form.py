@@ -19,20 +19,14 @@ from raytx.client.spelling import typo_in_event
 from raytx.console.pages import Site, operator_of
 from raytx.console.schemas import Schema, options_of, schema_of, skeleton_of
 from raytx.console.security import RequestRefused
-from raytx.orchestrator.definitions.event import Event
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    IndefiniteError,
-    RaytxError,
-    invalid_input,
-)
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.values.boxes import Box, boxed
-from raytx.orchestrator.values.codec import describe
-from raytx.orchestrator.values.json_documents import read_document, read_model
-from raytx.orchestrator.values.redaction import is_secret_name, redact
-from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction
+from raytx.definitions.event import Event
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, invalid_input
+from raytx.limits import clipped
+from raytx.values.boxes import Box, boxed
+from raytx.values.codec import describe
+from raytx.values.json_documents import read_document, read_model
+from raytx.values.redaction import is_secret_name, redact
+from raytx.wire.records import FlowRecords, StoredTransaction
 
 # This prefix separates the model's fields from the form's own fields, such as `item`.
 PREFIX = "field."

@@ -12,8 +12,8 @@ from raytx.admin.transactions.folding import order_of
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.undone_work import is_failure
-from raytx.orchestrator.values.redaction import as_written, redact
-from raytx.orchestrator.wire.records import Parked
+from raytx.values.redaction import as_written, redact
+from raytx.wire.records import Parked
 
 # The number of transactions that each search reads.
 READ_MAX: Final = 200

@@ -47,7 +47,7 @@ from raytx.console.queries import (
 from raytx.console.security import NAME_DEFAULT, Access, checked_name
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.record import RunMode
-from raytx.orchestrator.errors import (
+from raytx.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
@@ -56,20 +56,20 @@ from raytx.orchestrator.errors import (
     invalid_input,
     parked_remedy_of,
 )
-from raytx.orchestrator.limits import has_control_characters, is_encodable
-from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.orchestrator.telemetry.event_log import failed_attempts, iso
-from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.limits import has_control_characters, is_encodable
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.labels import checked_labels
-from raytx.orchestrator.values.redaction import as_written, redact
-from raytx.orchestrator.values.shell_words import shell_word
-from raytx.orchestrator.wire.batches import batch_key
-from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.rpc.transport import service_of_worker
+from raytx.telemetry.event_log import failed_attempts, iso
+from raytx.telemetry.metrics import MetricsWindow
+from raytx.values.labels import checked_labels
+from raytx.values.redaction import as_written, redact
+from raytx.values.shell_words import shell_word
 from raytx.web_safety.pages import templates_of
+from raytx.wire.batches import batch_key
+from raytx.wire.ids import is_id
+from raytx.wire.statuses import ActorStatus
 
 # The browser's time zone, stored by the pages' script.
 ZONE_COOKIE = "raytx_zone"

@@ -16,9 +16,9 @@ from raytx.admin.redrive import READERS_WARNING, RedriveResult, ResultGroup, gro
 from raytx.console.pages import Site, describe_error, operator_of, reason_of
 from raytx.console.queries import Filters, action_filters_of
 from raytx.console.security import NAME_DEFAULT, RequestRefused
+from raytx.errors import ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS, check_include
-from raytx.orchestrator.errors import ErrorCode, RaytxError, invalid_input
-from raytx.orchestrator.wire.ids import ID_LENGTH, is_id
+from raytx.wire.ids import ID_LENGTH, is_id
 
 RESULTS_MAX: Final = 100
 _ACT_NUMBER: Final = re.compile(r"[0-9]{1,18}")

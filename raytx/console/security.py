@@ -20,8 +20,8 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.limits import has_control_characters
+from raytx.errors import invalid_input
+from raytx.limits import has_control_characters
 from raytx.web_safety.hosts import WRONG_HOST, is_own_host
 from raytx.web_safety.pages import HEADERS
 from raytx.web_safety.token_file import AccessToken

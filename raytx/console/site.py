@@ -28,8 +28,8 @@ from raytx.console.security import (
     RequestRefused,
     checked_name,
 )
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, entry_of
-from raytx.orchestrator.values.redaction import redact
+from raytx.errors import DefiniteError, ErrorCode, RaytxError, entry_of
+from raytx.values.redaction import redact
 from raytx.web_safety.hosts import WRONG_HOST
 
 _PROBLEMS = {404: "There is no such page.", 405: "This address does not support that method."}

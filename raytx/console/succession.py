@@ -13,10 +13,10 @@ from typing import NoReturn
 
 import msgspec
 
+from raytx.app_code.import_path import leave_deleted_folder
 from raytx.console.charts import Point
-from raytx.orchestrator.app_code.import_path import leave_deleted_folder
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import RaytxError
+from raytx.storage.place import Place
 
 LOOK_S = 0.2
 # The environment variable with the descriptor of the file that contains the `Inheritance`.

@@ -40,12 +40,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from raytx.deploy.code_removal import DRAFT, remove_folder, remove_own_files, workshop_for
-from raytx.deploy.databases.own_databases import password_warnings
-from raytx.deploy.private_files import is_private
-from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
-from raytx.orchestrator.app_code.django_setup import PYPROJECT, settings_named_in
-from raytx.orchestrator.app_code.import_path import (
+from raytx.app_code.django_setup import PYPROJECT, settings_named_in
+from raytx.app_code.import_path import (
     CODE_FOLDER,
     CODE_MANIFEST,
     guard_copies,
@@ -54,11 +50,15 @@ from raytx.orchestrator.app_code.import_path import (
     names_imported_by,
     split_paths,
 )
-from raytx.orchestrator.app_code.write_guard import own_writes
-from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
-from raytx.orchestrator.storage.owner_lock import try_lock
-from raytx.orchestrator.storage.place import Place, directory_errors, write_durably
+from raytx.app_code.write_guard import own_writes
+from raytx.application.app import App, load_app
+from raytx.deploy.code_removal import DRAFT, remove_folder, remove_own_files, workshop_for
+from raytx.deploy.databases.own_databases import password_warnings
+from raytx.deploy.private_files import is_private
+from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
+from raytx.errors import DefiniteError, ErrorCode, RaytxError, config_error
+from raytx.storage.owner_lock import try_lock
+from raytx.storage.place import Place, directory_errors, write_durably
 
 # The size limit of one copy. Code is copied first, followed by data files, smallest first.
 BYTES_MAX = 64 << 20

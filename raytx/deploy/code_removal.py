@@ -14,9 +14,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from raytx.orchestrator.app_code.import_path import CODE_MANIFEST
-from raytx.orchestrator.app_code.write_guard import BYTECODE, own_writes
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.app_code.import_path import CODE_MANIFEST
+from raytx.app_code.write_guard import BYTECODE, own_writes
+from raytx.telemetry.event_log import log_event
 
 DRAFT = ".draft-"
 # How long a watcher gets to notice that a folder has left, before the files in it are deleted.

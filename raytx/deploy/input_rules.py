@@ -11,11 +11,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
+from raytx.application.app import App, decimals_of, imported_app, load_app
+from raytx.application.app_decimals import context_with, settings_of
+from raytx.definitions.definition import Definition
 from raytx.deploy.processes.child_process import Reporter, ask_importer
-from raytx.orchestrator.application.app import App, decimals_of, imported_app, load_app
-from raytx.orchestrator.application.app_decimals import context_with, settings_of
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.storage.place import DeploymentRecord, InputRules
+from raytx.storage.place import DeploymentRecord, InputRules
 
 
 def input_rules_of(app: App, app_path: str) -> InputRules:

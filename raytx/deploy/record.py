@@ -12,26 +12,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.errors import (
-    IndefiniteError,
-    RaytxError,
-    config_error,
-    invalid_input,
-    unreachable_error,
-)
-from raytx.orchestrator.patience import Patience
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
-from raytx.orchestrator.storage.owner_lock import DEV_LOCK, is_in_development
-from raytx.orchestrator.storage.place import (
-    UNCONFIRMED,
-    Definitions,
-    DeployedRelease,
-    DeploymentRecord,
-    Place,
-)
-from raytx.orchestrator.storage.processes import is_local
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.statuses import SentStatus, status_fields
+from raytx.errors import IndefiniteError, RaytxError, config_error, invalid_input, unreachable_error
+from raytx.patience import Patience
+from raytx.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
+from raytx.storage.owner_lock import DEV_LOCK, is_in_development
+from raytx.storage.place import UNCONFIRMED, Definitions, DeployedRelease, DeploymentRecord, Place
+from raytx.storage.processes import is_local
+from raytx.telemetry.event_log import log_event
+from raytx.wire.statuses import SentStatus, status_fields
 
 START_S_MAX = 120.0
 _DEV_RESTART_S_MAX = 3.0

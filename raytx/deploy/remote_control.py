@@ -6,17 +6,10 @@ import psutil
 
 from raytx.deploy.code_copy import DeployedCode, pack_code
 from raytx.deploy.record import KILL_S_MAX, RELOAD_S_MAX, STOP_S_MAX, poll, still_reloading
-from raytx.orchestrator.errors import RaytxError, unreachable_error
-from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
-from raytx.orchestrator.storage.postgres.lease import (
-    LEASE_S,
-    POLL_S,
-    STOP,
-    LeaseState,
-    read_lease,
-    send_request,
-)
-from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from raytx.errors import RaytxError, unreachable_error
+from raytx.storage.place import DeploymentRecord, Place, stopped
+from raytx.storage.postgres.lease import LEASE_S, POLL_S, STOP, LeaseState, read_lease, send_request
+from raytx.storage.postgres.place import PostgresPlace
 
 
 def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:

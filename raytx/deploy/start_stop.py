@@ -12,6 +12,9 @@ from typing import BinaryIO, NamedTuple
 
 import msgspec
 
+from raytx.app_code.import_path import import_path, named_import_path
+from raytx.application.app import not_importable
+from raytx.definitions.settings import Settings
 from raytx.deploy.gateway_client import ask
 from raytx.deploy.processes import guardian
 from raytx.deploy.processes.child_process import Child, python_path, read_result, start_child
@@ -20,22 +23,13 @@ from raytx.deploy.processes.leftovers import clean_up, may_be_of_original, may_h
 from raytx.deploy.processes.ray_environment import supervisor_environment
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import KILL_S_MAX, STOP_S_MAX, poll, refuse_other_container
-from raytx.orchestrator.app_code.import_path import import_path, named_import_path
-from raytx.orchestrator.application.app import not_importable
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    IndefiniteError,
-    RaytxError,
-    unreachable_error,
-)
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.storage.place import DeploymentRecord, Place, directory_errors
-from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_alive, is_local
-from raytx.orchestrator.storage.system import require_ray_support
-from raytx.orchestrator.telemetry.event_log import OUTPUT_SOCKET
-from raytx.orchestrator.telemetry.log_rotation import supervisor_log
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, unreachable_error
+from raytx.patience import stretched
+from raytx.storage.place import DeploymentRecord, Place, directory_errors
+from raytx.storage.processes import ask_to_end, end_process, is_alive, is_local
+from raytx.storage.system import require_ray_support
+from raytx.telemetry.event_log import OUTPUT_SOCKET
+from raytx.telemetry.log_rotation import supervisor_log
 
 USERS_S_MAX = 2.0
 _TAIL_LINES = 5

@@ -2,11 +2,11 @@
 
 from contextlib import closing
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.outside_marks import drop_mark, location_name
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.restores import COPY_NOTE, DEPLOYMENT_ID, SOURCE_NOTE
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.outside_marks import drop_mark, location_name
+from raytx.storage.place import Place
+from raytx.storage.restores import COPY_NOTE, DEPLOYMENT_ID, SOURCE_NOTE
+from raytx.telemetry.event_log import iso
 
 COPIED = "this deployment was copied"
 

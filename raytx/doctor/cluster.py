@@ -7,6 +7,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
+from raytx.definitions.settings import make_settings
 from raytx.deploy.processes.ray_head import exposure_warnings, join, leave
 from raytx.deploy.supervisor.launcher import (
     describe_problems,
@@ -15,9 +16,8 @@ from raytx.deploy.supervisor.launcher import (
     run_on_nodes,
 )
 from raytx.doctor import Diagnosis, Health
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import RaytxError
+from raytx.storage.place import Place
 
 # The recommended settings for the head, which are set as environment variables prefixed with RAY_.
 HEALTH_CHECKS = {

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any
 
 from raytx.doctor import Diagnosis, Health, graded
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.errors import RaytxError
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.url import find_url
 
 Facts = Mapping[str, Any]
 
@@ -28,7 +28,7 @@ def examine_database(data: Path | str) -> list[Diagnosis]:
     try:
         # Call this only for its helpful error if the PostgreSQL driver is missing.
         place_at(data)
-        from raytx.orchestrator.storage.postgres.server_facts import read_facts  # noqa: PLC0415 - psycopg is an extra
+        from raytx.storage.postgres.server_facts import read_facts  # noqa: PLC0415 - psycopg is an extra
 
         return [Diagnosis("database", Health.OK, url.text), *judge(read_facts(url))]
     except RaytxError as error:

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 
 from raytx.doctor import Diagnosis, Health
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.extras import FULL, SLIM, is_installed
-from raytx.orchestrator.storage.migrations.formats import data_version
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.system import has_ray
-from raytx.orchestrator.values.shell_words import shell_word
+from raytx.errors import RaytxError
+from raytx.extras import FULL, SLIM, is_installed
+from raytx.storage.migrations.formats import data_version
+from raytx.storage.place import Place
+from raytx.storage.system import has_ray
+from raytx.values.shell_words import shell_word
 
 
 def is_without_ray() -> bool:

@@ -22,16 +22,11 @@ from typing import IO
 import psutil
 
 from raytx.doctor import Diagnosis, Health, graded
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.sqlite.database import SQLITE_VERSION
-from raytx.orchestrator.storage.sqlite.file_system import (
-    REMEDY,
-    danger_of,
-    file_system_of,
-    is_unsafe,
-)
-from raytx.orchestrator.storage.system import processor_count, require_ray_support, sync_file
-from raytx.orchestrator.values.shell_words import shell_word
+from raytx.errors import RaytxError
+from raytx.storage.sqlite.database import SQLITE_VERSION
+from raytx.storage.sqlite.file_system import REMEDY, danger_of, file_system_of, is_unsafe
+from raytx.storage.system import processor_count, require_ray_support, sync_file
+from raytx.values.shell_words import shell_word
 
 # The versions that pyproject.toml allows.
 RAY_MIN = (2, 55)

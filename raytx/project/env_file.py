@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+from raytx.errors import config_error
+from raytx.extras import from_extra
+from raytx.values.text_files import UnreadableFileError, read_text
 
 ENV_FILE: Final = Path(".env")
 # The variables with which libpq completes an address, or changes a connection.

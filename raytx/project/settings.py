@@ -9,11 +9,11 @@ from datetime import UTC, date, datetime, time
 from pathlib import Path
 from typing import Any, Final
 
-from raytx.orchestrator.app_code.django_setup import PYPROJECT as PYPROJECT
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
-from raytx.orchestrator.values.time_forms import read_iso
+from raytx.app_code.django_setup import PYPROJECT as PYPROJECT
+from raytx.errors import DefiniteError, config_error
 from raytx.project.env_file import ENV_FILE
+from raytx.values.text_files import UnreadableFileError, read_text
+from raytx.values.time_forms import read_iso
 
 _KEYS: Final = (
     "app",

@@ -3,7 +3,7 @@
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from raytx.orchestrator.extras import from_extra
+from raytx.extras import from_extra
 
 if TYPE_CHECKING:
     from raytx.serve.app import create_app, ray_serve_app

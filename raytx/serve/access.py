@@ -17,7 +17,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from raytx.orchestrator.errors import ErrorCode, config_error
+from raytx.errors import ErrorCode, config_error
 from raytx.serve.documents import RequestError
 from raytx.serve.tokens import TOKEN_CHARS_MIN, Caller, Token
 from raytx.web_safety.hosts import WRONG_HOST, is_own_host

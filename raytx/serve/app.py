@@ -24,16 +24,16 @@ from raytx.admin.action_results import ActionStatus
 from raytx.admin.deployed import open_log
 from raytx.admin.operator import Operator
 from raytx.admin.transactions.listed import LISTED_BYTES_MAX
+from raytx.app_code.user_code import describe_failure, fresh_context
 from raytx.client import json_forms
 from raytx.client.client import Client
 from raytx.client.connecting import connect
 from raytx.client.handle import Handle, Outcome, Waiting, waiting_in
 from raytx.client.locate import named_directory
 from raytx.client.starts import blaming_the_code, is_only_deployed
-from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import (
+from raytx.definitions.definition import Definition
+from raytx.definitions.flow import Flow
+from raytx.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
@@ -42,16 +42,7 @@ from raytx.orchestrator.errors import (
     invalid_input,
     unreachable_error,
 )
-from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
-from raytx.orchestrator.values.added_fields import is_same_value
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
-from raytx.orchestrator.values.readers import misfit
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire import trace_context
-from raytx.orchestrator.wire.ids import input_fingerprint, is_id
-from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.serve import requests
 from raytx.serve.access import HttpAccess, prefix_middleware
 from raytx.serve.changes import change_page
@@ -75,6 +66,15 @@ from raytx.serve.documents import (
 from raytx.serve.openapi import ApiPages
 from raytx.serve.tokens import Caller, Right, Token, check_rights
 from raytx.serve.webhooks import Webhooks
+from raytx.storage.postgres.url import is_url
+from raytx.values.added_fields import is_same_value
+from raytx.values.codec import codec_of
+from raytx.values.json_documents import exact_input, with_shortest_numbers
+from raytx.values.readers import misfit
+from raytx.values.redaction import redact
+from raytx.wire import trace_context
+from raytx.wire.ids import input_fingerprint, is_id
+from raytx.wire.records import StoredTransaction
 
 Endpoint = Callable[[Request, Caller], Awaitable[Response]]
 Find = Callable[[LogReader], StoredTransaction | None]

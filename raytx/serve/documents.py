@@ -11,10 +11,10 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raytx.application.app import App
 from raytx.client.handle import Outcome, Waiting
 from raytx.client.json_forms import json_outcome
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import (
+from raytx.errors import (
     CATALOGUE,
     DefiniteError,
     ErrorCode,
@@ -23,13 +23,13 @@ from raytx.orchestrator.errors import (
     RefusedForNowError,
     entry_of,
 )
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.limits import clipped
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
-from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles
-from raytx.orchestrator.values.redaction import REDACTED, redact
-from raytx.orchestrator.values.value_types import Secret
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.telemetry.event_log import iso
+from raytx.values.json_styles import NO_STYLES, JsonStyles
+from raytx.values.redaction import REDACTED, redact
+from raytx.values.value_types import Secret
+from raytx.wire.records import StoredTransaction
 
 OPEN: Final = "OPEN"
 COMMITTED: Final = "COMMITTED"

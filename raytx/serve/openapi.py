@@ -18,20 +18,20 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.service import Service
 from raytx.admin.redrive import READERS_WARNING
-from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.application.app import App
+from raytx.app_code.user_code import fresh_context
+from raytx.application.app import App
+from raytx.definitions.definition import DEADLINE_MS_MAX, Definition, newest
+from raytx.definitions.flow import Flow
+from raytx.errors import RaytxError
+from raytx.limits import ITEM_CHARS_MAX
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
-from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition, newest
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.limits import ITEM_CHARS_MAX
 from raytx.orchestrator.transaction_log.queries import STATES
-from raytx.orchestrator.values.boxes import Box
-from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.serve import documents
 from raytx.serve.documents import KEY_HEADER
 from raytx.serve.requests import CHANGES_LIMIT, SEARCH_LIMIT, SEARCH_LIMIT_MAX, WAIT_S, WAIT_S_MAX
+from raytx.values.boxes import Box
 from raytx.web_safety.pages import HEADERS, templates_of
+from raytx.wire.ids import KEY_BYTES_MAX
 
 Json = dict[str, Any]
 Schemas = dict[tuple[type[BaseModel], JsonSchemaMode], Json]

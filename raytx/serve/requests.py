@@ -14,15 +14,15 @@ from urllib.parse import unquote_to_bytes
 
 from starlette.requests import Request
 
-from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.definitions.definition import INPUT_BYTES_MAX
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
-from raytx.orchestrator.values.codec import field_name
-from raytx.orchestrator.values.json_documents import read_document
-from raytx.orchestrator.values.labels import parse_labels
-from raytx.orchestrator.values.text_files import compression_of
 from raytx.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
+from raytx.values.codec import field_name
+from raytx.values.json_documents import read_document
+from raytx.values.labels import parse_labels
+from raytx.values.text_files import compression_of
 
 # The limit is twice that of an input, because JSON takes more space than the stored encoding.
 BODY_BYTES_MAX: Final = 2 * INPUT_BYTES_MAX

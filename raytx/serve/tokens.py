@@ -8,13 +8,13 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final, Literal
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import ErrorCode, config_error
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.application.app import App
+from raytx.definitions.flow import Flow
+from raytx.errors import ErrorCode, config_error
+from raytx.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.transaction_log.names import did_you_mean
-from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
 from raytx.serve.documents import RequestError
+from raytx.values.text_files import UnreadableFileError, read_text
 
 Right = Literal["submit", "look_up", "search", "cancel", "events", "queries", "changes", "redrive"]
 

@@ -28,32 +28,21 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from raytx.admin.deployed import open_log
+from raytx.app_code.user_code import describe_failure
+from raytx.application.app import App
 from raytx.client.client import Client
 from raytx.client.handle import Outcome
 from raytx.client.json_forms import needs_log
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    IndefiniteError,
-    RaytxError,
-    config_error,
-)
-from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.rpc.http_connections import (
-    Connections,
-    Signer,
-    configured_proxy,
-    is_http_url,
-)
-from raytx.orchestrator.storage.owner_lock import try_lock
-from raytx.orchestrator.storage.place import WEBHOOKS
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, config_error
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition, StoredRecord
-from raytx.orchestrator.wire.records import Decided, StoredTransaction
+from raytx.retry import RetryPolicy
+from raytx.rpc.http_connections import Connections, Signer, configured_proxy, is_http_url
 from raytx.serve.documents import Event, as_document, encode
+from raytx.storage.owner_lock import try_lock
+from raytx.storage.place import WEBHOOKS
+from raytx.telemetry.event_log import iso
+from raytx.wire.records import Decided, StoredTransaction
 
 STATE_SCHEMA: Final = 1
 # This key selects the URL for all flows that have none of their own.

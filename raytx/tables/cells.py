@@ -9,7 +9,7 @@ from decimal import Decimal, InvalidOperation
 from enum import StrEnum
 from typing import Final, Self
 
-from raytx.orchestrator.values.time_forms import read_iso
+from raytx.values.time_forms import read_iso
 
 NS: Final = 1_000_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -16,8 +16,8 @@ from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raytx.orchestrator.values.text_files import compression_of, decompressed, encoding_of
 from raytx.tables.cells import DecimalMark, Numbers, NumericCell, TimeUnit
+from raytx.values.text_files import compression_of, decompressed, encoding_of
 
 LINE_CHARS_MAX: Final = 1024 * 1024
 # A workbook is read as a whole, and so is a zip archive.

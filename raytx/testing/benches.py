@@ -22,23 +22,23 @@ from raytx.actors.runtime.steps.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.steps.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
+from raytx.app_code.cpu_limit import thread_limit
+from raytx.app_code.time_limit import TookTooLongError
+from raytx.app_code.user_code import fresh_context
+from raytx.application.app_loop import run_on_app_loop
+from raytx.application.participant import LedgerRow, ServiceAudit, refuse_in_memory
+from raytx.definitions.definition import decode_plain, describe
+from raytx.errors import DefiniteError, config_error, invalid_input
+from raytx.extras import from_extra
 from raytx.hazards.rules import HazardRules
-from raytx.orchestrator.app_code.cpu_limit import thread_limit
-from raytx.orchestrator.app_code.time_limit import TookTooLongError
-from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.application.app_loop import run_on_app_loop
-from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit, refuse_in_memory
-from raytx.orchestrator.definitions.definition import decode_plain, describe
-from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.storage.tables import ANY_LENGTH
-from raytx.orchestrator.values.boxes import unboxed
-from raytx.orchestrator.values.codec import Codec, encode_request
-from raytx.orchestrator.values.notes import decode_with_types
-from raytx.orchestrator.values.parameters import packed
-from raytx.orchestrator.wire.messages import Caution, Command, Kind
-from raytx.orchestrator.wire.step_names import RESUME
+from raytx.storage.postgres.url import find_url
+from raytx.storage.tables import ANY_LENGTH
+from raytx.values.boxes import unboxed
+from raytx.values.codec import Codec, encode_request
+from raytx.values.notes import decode_with_types
+from raytx.values.parameters import packed
+from raytx.wire.messages import Caution, Command, Kind
+from raytx.wire.step_names import RESUME
 
 # The kind of message that runs an operation, by the ledger state that it leads to.
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
@@ -438,8 +438,8 @@ class SqlServiceBench(ServiceBench):
     def __init__(self, service: SqlService, url: str) -> None:
         with from_extra("postgres", "SqlServiceBench"):
             from raytx.actors.runtime.sql.sql_runner import Savepoint, with_connection  # noqa: PLC0415 - psycopg is an extra
-            from raytx.orchestrator.storage.app_sql import Timeouts  # noqa: PLC0415 - psycopg is an extra
-            from raytx.orchestrator.storage.postgres.app_transaction import begin_test  # noqa: PLC0415 - psycopg is an extra
+            from raytx.storage.app_sql import Timeouts  # noqa: PLC0415 - psycopg is an extra
+            from raytx.storage.postgres.app_transaction import begin_test  # noqa: PLC0415 - psycopg is an extra
 
         super().__init__(service)
         found = find_url(url)

@@ -16,9 +16,9 @@ from typing import Any, Self
 
 import psutil
 
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.errors import DefiniteError, config_error
+from raytx.extras import from_extra
+from raytx.storage.postgres.url import DatabaseUrl
 
 # The database's superuser.
 USER = "postgres"
@@ -182,7 +182,7 @@ class PostgresServer:
     def sql(self, statement: str) -> Any:
         """Run a statement as the superuser, and return the first value of its result, if any."""
         with from_extra("postgres", "a test on PostgreSQL"):
-            from raytx.orchestrator.storage.postgres.connection import PostgresConnection  # noqa: PLC0415 - psycopg is an extra
+            from raytx.storage.postgres.connection import PostgresConnection  # noqa: PLC0415 - psycopg is an extra
 
         url = DatabaseUrl(self.url, self.url, "public")
         with closing(PostgresConnection(url, "test", target_session_attrs="any")) as connection:

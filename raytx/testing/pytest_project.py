@@ -6,8 +6,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raytx.orchestrator.app_code.django_setup import SETTINGS_VARIABLE, name_settings
-from raytx.orchestrator.errors import DefiniteError
+from raytx.app_code.django_setup import SETTINGS_VARIABLE, name_settings
+from raytx.errors import DefiniteError
 from raytx.project.settings import Project
 from raytx.testing.temporary_servers import load_project
 

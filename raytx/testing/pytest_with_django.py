@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raytx.orchestrator.application.app import load_app
+from raytx.application.app import load_app
 from raytx.testing.pytest_project import PROJECT
 
 

@@ -10,11 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.service import SerializableService
+from raytx.app_code.user_code import describe_failure, tracebacks_collected
+from raytx.application.app import App, rules_of
+from raytx.errors import OutsideCall
 from raytx.hazards.rules import Hazard
-from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
-from raytx.orchestrator.application.app import App, rules_of
-from raytx.orchestrator.errors import OutsideCall
-from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.budget import checkpoint
 from raytx.testing.contract.clean_run import services_of
 from raytx.testing.contract.report import ContractReport
@@ -25,6 +24,7 @@ from raytx.testing.simulation.databases.real_jobs import RealJobs
 from raytx.testing.simulation.databases.real_runs import Servers, on_scratch_databases
 from raytx.testing.simulation.databases.sql_history import is_unlocked_read
 from raytx.testing.simulation.workload import Workload
+from raytx.wire.records import StepAnswer
 
 if TYPE_CHECKING:
     from raytx.testing.simulation.databases.real_databases import RealDatabases

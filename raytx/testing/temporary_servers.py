@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.extras import from_extra
+from raytx.application.app import load_app
+from raytx.errors import DefiniteError, config_error
+from raytx.extras import from_extra
 from raytx.project.env_file import load_env_for_tests
 from raytx.project.settings import Project, read_project, require_app
 from raytx.testing.private_databases.guarded_server import TemporaryServer

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.values.text_files import UnreadableFileError, read_text
 
 CONSOLE_TOKEN_FILE: Final = "console.token"  # noqa: S105 - a name
 API_TOKEN_FILE: Final = "api.token"  # noqa: S105 - a name

@@ -1,5 +1,5 @@
 # What makes each alert fire, and what does not: promtool test rules tests/chaos/alert_rules_test.yaml
-rule_files: [../../orchestrator/telemetry/alerts.yaml]
+rule_files: [../../raytx/telemetry/alerts.yaml]
 evaluation_interval: 15s
 tests:
   - name: a quiet deployment

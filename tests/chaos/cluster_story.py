@@ -11,7 +11,7 @@ from polling import WAIT_S
 from raytx import connect
 from raytx.deploy.record import POLL_S
 from raytx.deploy.start_stop import bring_down
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 
 def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -> None:

@@ -21,15 +21,15 @@ from contextlib import ExitStack, closing, contextmanager
 
 from polling import WAIT_S, until
 from raytx import connect
+from raytx.definitions.settings import Settings
+from raytx.errors import IndefiniteError, RefusedForNowError
 from raytx.loadgen.chaos.campaign import CliDeployment
 from raytx.loadgen.chaos.chaos_workload import make_workload
 from raytx.loadgen.chaos.find_processes import Targets
 from raytx.loadgen.chaos.inject import full_disk, small_disk
 from raytx.loadgen.workloads.retail import parse_lines
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import IndefiniteError, RefusedForNowError
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 from signals import send_signal
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.disk_story import Lives, LostError, State, Story, log_story, states_of, store_story
-from unit.orchestrator.storage.disk_bench import TEMPLATE
+from unit.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,14 +13,15 @@ import sqlite3
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Ended, Parked, Record
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.testing.disk.simulated_disk import Crashed
-from unit.orchestrator.storage.disk_bench import (
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Ended, Parked, Record
+from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, NOW, begun, decided
+from unit.storage.disk_bench import (
     LOG,
     RESERVED,
     TEMPLATE,
@@ -32,7 +33,6 @@ from unit.orchestrator.storage.disk_bench import (
     put,
     read_store,
 )
-from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, NOW, begun, decided
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -28,13 +28,13 @@ from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.orchestrator.storage.tables import StoreError
+from raytx.storage.tables import StoreError
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.disk_story import State, Story, log_story, state_of, store_story
-from raytx.orchestrator.errors import RaytxError
-from unit.orchestrator.storage.disk_bench import TEMPLATE
+from raytx.errors import RaytxError
+from unit.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

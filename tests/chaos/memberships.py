@@ -20,8 +20,8 @@ from pydantic import BaseModel
 from raytx import App, Flow, RaytxError, Refused, Schedule, Service, State, Tx, connect
 from raytx.actors import shop
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 
 MEMBERS = 1_000

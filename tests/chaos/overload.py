@@ -35,7 +35,7 @@ from raytx.loadgen.clients.cpu_usage import Meter
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop, Second
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Work
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.wire.statuses import read_statuses
 
 GOODPUT_SHARE_MIN = 0.80
 RECOVERED_SHARE = 0.95

@@ -22,9 +22,9 @@ from pathlib import Path
 
 from raytx import Client, DefiniteError, connect
 from raytx.admin.audit.auditor import audit
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.processes import wait_for_exit
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.engines import place_at
+from raytx.storage.processes import wait_for_exit
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from integration.shop import POOR, order

@@ -24,8 +24,8 @@ sys.path.insert(0, str(TESTS))
 from providers.loyalty import OLD, loyalty
 from providers.payment_provider import SECRET_KEY, PaymentProvider, every, serving
 from raytx.actors.shop import place_order
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.data_directory import DataDirectory
 
 LOST_ONE_IN = 10
 

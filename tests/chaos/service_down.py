@@ -37,8 +37,8 @@ from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.workload import Answer, OrderFeed
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.statuses import read_statuses
 from signals import send_signal
 
 BEFORE_S = 5

@@ -14,15 +14,15 @@ from typing import Any
 
 from raytx.admin.audit.auditor import audit
 from raytx.client.client import Client
+from raytx.definitions.settings import Settings
 from raytx.loadgen.load import connected
 from raytx.loadgen.load_plan import LoadPlan, Prepared
 from raytx.loadgen.place import load_seed_data
 from raytx.loadgen.workloads.apps import SHOP_APP
 from raytx.loadgen.workloads.retail import make_baskets
 from raytx.loadgen.workloads.workload import OrderFeed, ShopWorkload, new_run
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.data_directory import DataDirectory
 
 PATIENCE_S = 60.0
 # Only this many orders are kept in memory. They are reused under new ids.

@@ -25,8 +25,8 @@ from collections import Counter
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -40,9 +40,9 @@ from chaos.disk_story import (
     with_frequent_checkpoints,
 )
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.storage.sqlite.schema import create_log, create_store
 from unit.orchestrator.transaction_log.log_bench import DAY
 
 STORIES = {"log": log_story, "service": store_story}

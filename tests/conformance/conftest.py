@@ -17,6 +17,6 @@ def engine(request):
 
     with ExitStack() as stack:
         # The shelf's handlers fail on purpose
-        logger.disable("raytx.orchestrator.telemetry.event_log")
-        stack.callback(logger.enable, "raytx.orchestrator.telemetry.event_log")
+        logger.disable("raytx.telemetry.event_log")
+        stack.callback(logger.enable, "raytx.telemetry.event_log")
         yield make

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sqlite.disk import RealFiles
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.storage.engines import place_at
+from raytx.storage.sqlite.disk import RealFiles
+from raytx.storage.sqlite.tables import SqliteLogTables
 
 _ROWS_READ = """
 SELECT ((SELECT sum(seq_tup_read) FROM pg_stat_user_tables WHERE schemaname = current_schema())

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from conformance.shelf import SHELF
 from property.memory_directory import RESERVED_BYTES, memory_directory
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.log_tables import MemoryLogTables
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.storage.sqlite.schema import create_log, create_store
+from raytx.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 
 RUN = "run"
 HOUR_MS = 3_600_000

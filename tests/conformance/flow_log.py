@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.wire.log_messages import DueRequest
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import LoggedStep, Signalled, Staged
+from raytx.wire.log_messages import DueRequest
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import LoggedStep, Signalled, Staged
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, Log, begun, sole, statuses
 
 WEEKS_MS = 60 * DAY

@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from conformance.engines import DAY_MS, HOUR_MS, RUN, START_MS, TEXTS, check_successor, same
 from conformance.log_model import LogModel
-from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id, partition_of
-from raytx.orchestrator.wire.log_messages import AppendRequest, DueRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent
-from raytx.orchestrator.wire.records import (
+from raytx.storage.tables import StoreFullError, SupersededError
+from raytx.wire.ids import make_id, partition_of
+from raytx.wire.log_messages import AppendRequest, DueRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import ActKind, FlowWait, Parent
+from raytx.wire.records import (
     Act,
     Begun,
     CancelledKey,

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.wire.ids import began_ms_of, epoch_of, oldest_id, partition_of
-from raytx.orchestrator.wire.log_messages import (
+from raytx.wire.ids import began_ms_of, epoch_of, oldest_id, partition_of
+from raytx.wire.log_messages import (
     NOTHING_PAUSED,
     AppendRequest,
     AppendResult,
@@ -23,9 +23,9 @@ from raytx.orchestrator.wire.log_messages import (
     Pauses,
     SpentKey,
 )
-from raytx.orchestrator.wire.messages import ActKind, Committing, Parent
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.records import (
+from raytx.wire.messages import ActKind, Committing, Parent
+from raytx.wire.reasons import Reason
+from raytx.wire.records import (
     Act,
     Begun,
     CancelledKey,

@@ -13,11 +13,11 @@ from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.steps.ledger import Key, Retention, Row
 from raytx.actors.runtime.steps.work import UNASKED, Work
 from raytx.actors.runtime.stored_state.store import Store, row_of
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.storage.sqlite.tables import INLINE_BYTES_MAX
-from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
-from raytx.orchestrator.wire.ids import began_ms_of, make_id
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.definitions.definition import encode_plain
+from raytx.storage.sqlite.tables import INLINE_BYTES_MAX
+from raytx.storage.tables import StoreFullError, SupersededError
+from raytx.wire.ids import began_ms_of, make_id
+from raytx.wire.messages import Command, Kind
 
 ACTIONS = {"run": 10, "fail": 1, "reopen": 1}
 DAYS = 4

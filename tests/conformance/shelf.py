@@ -5,7 +5,7 @@ from __future__ import annotations
 from pydantic import BaseModel
 
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.application.participant import ServiceAudit
+from raytx.application.participant import ServiceAudit
 
 POISON = 7
 LATER = 6

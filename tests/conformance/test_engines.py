@@ -13,10 +13,10 @@ from conformance.engines import DAY_MS, START_MS, TEXTS, same
 from conformance.log_batches import CODES, SAGAS, STEPS, id_of, run_log
 from conformance.service_batches import run_service
 from raytx.actors.runtime.steps.ledger import RowState
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import ReadPosition
-from raytx.orchestrator.wire.log_messages import AppendStatus
+from raytx.wire.log_messages import AppendStatus
 from seeded.patching import Edit
 
 SEEDS = int(os.environ.get("CONFORMANCE_SEEDS", "1"))
@@ -110,10 +110,7 @@ def test_a_broken_engine_is_detected(engine, run, where, old, new) -> None:
         for seed in [seed for one, seed in RUNS if one == name]:
             run(engine(name), seed)
 
-    with (
-        Edit(f"raytx.orchestrator.storage.{where}", old, new).applied(),
-        pytest.raises(AssertionError),
-    ):
+    with Edit(f"raytx.storage.{where}", old, new).applied(), pytest.raises(AssertionError):
         run_as_above()
 
 

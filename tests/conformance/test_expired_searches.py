@@ -11,9 +11,9 @@ from conformance.counted_logs import new_place
 from conformance.flow_log import FlowLog, flow_begun, wait
 from raytx.admin.health.abort_jumps import abort_jumps
 from raytx.console.failures import failure_groups
-from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from raytx.orchestrator.wire.records import Ended
+from raytx.storage.place import DeployedRelease
+from raytx.wire.records import Ended
 from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, begun, decided
 
 SLEEPERS = 100

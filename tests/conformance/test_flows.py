@@ -8,14 +8,14 @@ import pytest
 from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, step, wait
-from raytx.orchestrator.limits import FLOW_BYTES_MAX
-from raytx.orchestrator.storage import sql_tables
-from raytx.orchestrator.storage.tables import SupersededError
+from raytx.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.transaction_log.append import EVENTS_MAX
 from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
-from raytx.orchestrator.wire.log_messages import DueRequest
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import Ended, Parked, Woken
+from raytx.storage import sql_tables
+from raytx.storage.tables import SupersededError
+from raytx.wire.log_messages import DueRequest
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import Ended, Parked, Woken
 from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided, only
 
 LATER = NOW + 10 * DAY

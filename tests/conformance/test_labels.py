@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from conformance.flow_log import FlowLog, flow_begun, wait
 from raytx import DefiniteError, TransactionQuery
-from raytx.orchestrator.wire.records import Ended
+from raytx.wire.records import Ended
 from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided
 
 AWKWARD = ("ann", "Ann", "' OR 1=1 --", "?%s", "", "🛒")

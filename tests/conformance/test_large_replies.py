@@ -11,14 +11,14 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, wait
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.rpc.transport import RemoteLog
+from raytx.definitions.settings import Settings
+from raytx.errors import IndefiniteError
 from raytx.orchestrator.shard.log_append import Appender
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log import actor, store
-from raytx.orchestrator.wire.log_messages import DueRequest, TakeRequest
-from raytx.orchestrator.wire.records import Woken
+from raytx.rpc.transport import RemoteLog
+from raytx.storage.engines import place_at
+from raytx.wire.log_messages import DueRequest, TakeRequest
+from raytx.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import ABORT, NOW, decided, sole
 
 # A reply of this size has room for two sleepers, but not for three.

@@ -10,14 +10,14 @@ import pytest
 from conformance.counted_logs import CountedPostgres, CountedSqlite, new_place, rows_read
 from conformance.flow_log import FlowLog, event, flow_begun, step, wait
 from raytx.admin.data.backup import back_up, loaded
-from raytx.orchestrator.storage.contents import digest_of
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.days import MANY_KEPT
-from raytx.orchestrator.storage.tables import ServiceChanges, lock_row
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import DueRequest
-from raytx.orchestrator.wire.records import Ended, Woken
+from raytx.storage.contents import digest_of
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.days import MANY_KEPT
+from raytx.storage.tables import ServiceChanges, lock_row
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import DueRequest
+from raytx.wire.records import Ended, Woken
 from unit.orchestrator.transaction_log.log_bench import (
     ABORT,
     COMMIT,
@@ -35,8 +35,8 @@ SLEEPERS = int(os.environ.get("SLEEPERS", MANY_KEPT + 100))
 def test_sleepers_do_not_slow_down_orders_or_restarts(name, request, monkeypatch) -> None:
     # Skip these two startup checks. Their cost is bounded, and equal for all sufficiently long
     # logs.
-    monkeypatch.setattr("raytx.orchestrator.storage.sqlite.database.QUICK_CHECK_BYTES_MAX", 0)
-    monkeypatch.setattr("raytx.orchestrator.storage.sql_tables.TAIL_RECORDS", 100)
+    monkeypatch.setattr("raytx.storage.sqlite.database.QUICK_CHECK_BYTES_MAX", 0)
+    monkeypatch.setattr("raytx.storage.sql_tables.TAIL_RECORDS", 100)
     is_sqlite = name == "sqlite"
     data = request.getfixturevalue("tmp_path" if is_sqlite else "postgres_url")
     counted = (CountedSqlite if is_sqlite else CountedPostgres)(new_place(data))

@@ -8,8 +8,8 @@ from itertools import product
 import pytest
 
 from conformance.engines import START_MS, TEXTS
-from raytx.orchestrator.storage.tables import OPEN_STATES, ServiceChanges, is_whole_lock, lock_row
-from raytx.orchestrator.wire.ids import make_id
+from raytx.storage.tables import OPEN_STATES, ServiceChanges, is_whole_lock, lock_row
+from raytx.wire.ids import make_id
 
 pytestmark = pytest.mark.parametrize("name", ["memory", "sqlite", "postgres"])
 IDS = [make_id(START_MS, 0, 1, number) for number in range(4)]

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from conformance.counted_logs import CountedPostgres, CountedSqlite, new_place
 from conformance.flow_log import FlowLog, event, flow_begun, wait
 from raytx.orchestrator.transaction_log import wake_order
-from raytx.orchestrator.wire.log_messages import DueRequest
-from raytx.orchestrator.wire.records import Woken
+from raytx.wire.log_messages import DueRequest
+from raytx.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
 LATER = NOW + 500

@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 
 from conformance.flow_log import FlowLog, event, flow_begun, wait
-from raytx.orchestrator.storage.tables import LogChanges, StoreError
 from raytx.orchestrator.transaction_log import wake_queues
 from raytx.orchestrator.transaction_log.wake_queues import WakeQueues
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import WAKE_CANCELLED, WAKE_SIGNALLED, Woken
+from raytx.storage.tables import LogChanges, StoreError
+from raytx.wire.ids import make_id
+from raytx.wire.records import WAKE_CANCELLED, WAKE_SIGNALLED, Woken
 from unit.orchestrator.transaction_log.log_bench import ABORT, NOW, decided
 
 LIMIT = 4

@@ -36,6 +36,7 @@ CLOCK_METHODS = frozenset({"now", "utcnow", "today"})
 PURE_LIBRARIES = frozenset(
     {
         "abc",
+        "graphlib",
         "contextlib",
         "copy",
         "__future__",
@@ -61,27 +62,20 @@ PURE_LIBRARIES = frozenset(
         "zlib",
     }
 )
-PURE = ("wire", "retry", "histogram", "definitions", "shared_policy", "core")
-PURE_OWN = frozenset(
-    f"orchestrator.{name}"
-    for name in (
-        *PURE,
-        "app_code.coroutines",
-        "errors",
-        "app_code.flow_log",
-        "limits",
-        "app_code.time_limit",
-        "app_code.user_code",
-        "values",
-    )
-) | {"hazards.rules"}
+PURE = frozenset(
+    {"wire", "retry", "histogram", "definitions", "shared_policy", "orchestrator.core"}
+)
+PURE_OWN = PURE | {
+    *("errors", "limits", "values", "hazards.rules"),
+    *(f"app_code.{name}" for name in ("coroutines", "flow_log", "time_limit", "user_code")),
+}
 # The database protocol also counts crashes, with an object that its caller provides.
 PURE_IN_PROTOCOL = frozenset(
     {
         "actors.runtime.databases.protocol",
         "actors.runtime.steps",
         "actors.runtime.handlers.suspects",
-        "orchestrator.storage.place.Loss",
+        "storage.place.Loss",
     }
 )
 PROTOCOL = PurePosixPath("actors/runtime/databases/protocol")
@@ -92,7 +86,7 @@ WITHOUT_PSYCOPG = frozenset(
 # psycopg itself, and the code that passes its types on.
 PSYCOPG = frozenset(
     {
-        *("psycopg", "psycopg2", "orchestrator.storage.postgres", "lending.session"),
+        *("psycopg", "psycopg2", "storage.postgres", "lending.session"),
         *("lending.drivers", "lending.link.PsycopgLink", "lending.link.TransactionStatus"),
     }
 )
@@ -108,7 +102,7 @@ RUNTIME_LAYERS = (
     *("queries", "batches", "turns", "locking"),
     *(f"databases.{name}" for name in DATABASE_LAYERS),
     *("sql", "service_kinds", "migrations", "under_test", "metrics", "tracing", "inquiries"),
-    *("process", "actor", "database_actor", "worker_actor"),
+    *("process", "participant_actor", "service_actor", "database_actor", "worker_actor"),
 )
 SCRATCH_LAYERS = (
     *("scratch_servers", "schema_scripts", "scratch_database", "app_database", "table_contents"),
@@ -144,36 +138,35 @@ DEPLOY_LAYERS = tuple(
 LAYERS = (
     "hazards",
     "lending",
-    "orchestrator.version",
-    "orchestrator.errors",
-    "orchestrator.limits",
-    "orchestrator.patience",
-    "orchestrator.values",
-    "orchestrator.app_code.write_guard",
-    "orchestrator.app_code.import_path",
-    "orchestrator.app_code.user_code",
-    "orchestrator.app_code.time_limit",
-    "orchestrator.extras",
-    "orchestrator.app_code.threads",
-    "orchestrator.app_code.interruption",
-    "orchestrator.app_code.cpu_limit",
-    "orchestrator.app_code.coroutines",
-    "orchestrator.app_code.flow_log",
-    "orchestrator.app_code",
-    "orchestrator.retry",
-    "orchestrator.wire.reasons",
-    "orchestrator.wire.stored_messages",
-    "orchestrator.wire",
-    "orchestrator.definitions",
-    "orchestrator.histogram",
-    "orchestrator.shared_policy",
+    "version",
+    "errors",
+    "limits",
+    "patience",
+    "values",
+    "app_code.write_guard",
+    "app_code.import_path",
+    "app_code.user_code",
+    "app_code.time_limit",
+    "extras",
+    "app_code.threads",
+    "app_code.interruption",
+    "app_code.cpu_limit",
+    "app_code.coroutines",
+    "app_code.flow_log",
+    "app_code",
+    "retry",
+    "wire.reasons",
+    "wire.stored_messages",
+    "wire",
+    "definitions",
+    "histogram",
+    "shared_policy",
+    "telemetry",
+    "storage",
+    "rpc",
+    "application",
+    "runtime",
     "orchestrator.core",
-    "orchestrator.telemetry",
-    "orchestrator.storage",
-    "orchestrator.rpc",
-    "orchestrator.application",
-    "orchestrator.runtime",
-    "orchestrator.wire",
     "orchestrator.transaction_log",
     "orchestrator.shard",
     # A part of the runtime that is not listed can import no other.
@@ -219,15 +212,12 @@ LAYERS = (
 # These modules use coroutines only for flows, which no event loop runs, and datetimes only for
 # `Tx.now`.
 DRIVEN_BY_HAND = {
-    PurePosixPath(f"orchestrator/{name}.py")
-    for name in (
-        *("definitions/tx", "definitions/asked"),
-        *("core/flows/run", "core/flows/what_if"),
-    )
+    *(PurePosixPath(f"raytx/definitions/{name}.py") for name in ("tx", "asked")),
+    *(CORE / f"flows/{name}.py" for name in ("run", "what_if")),
 }
-ENGINE = frozenset(
-    {"orchestrator", "actors.runtime", "hazards", "lending", "deploy", "client", "admin"}
-)
+# Everything that the shards, the log and the services share.
+BASE = frozenset(name.partition(".")[0] for name in LAYERS[: LAYERS.index("orchestrator.core")])
+ENGINE = BASE | {"orchestrator", "actors.runtime", "deploy", "client", "admin"}
 RAY_EDGE = PurePosixPath("raytx/deploy/supervisor/launcher.py")
 # The benchmarks compare raytx with plain Ray actors.
 RIVALS = "benchmarks"
@@ -251,13 +241,13 @@ ENFORCING_STEPS = {
     "end_at_limit": {"driver"},
 }
 VERDICTS = frozenset(verdict.__name__ for verdict in AnyVerdict.__subclasses__())
-MESSAGE_DECODER = PurePosixPath("orchestrator/wire/stored_messages.py")
-MESSAGE_USERS = frozenset({"orchestrator", "actors.runtime", "client", "admin", "console"})
+MESSAGE_DECODER = PurePosixPath("raytx/wire/stored_messages.py")
+MESSAGE_USERS = (ENGINE | {"console"}) - {"hazards", "lending", "deploy"}
 # Reports for operators quote and group failures, but no order depends on them.
 REPORT_READER = PurePosixPath("raytx/admin/message_details.py")
 # The first two fill in the fields that a stored record lacks.
 STORED_MESSAGE_USERS = frozenset(
-    f"orchestrator.{name}" for name in ("wire.messages", "wire.records", "core.locks.held_keys")
+    {"wire.messages", "wire.records", "orchestrator.core.locks.held_keys"}
 )
 # This module explains exceptions, whose messages have not been stored yet.
 EXCEPTION_READER = CORE / "flows/moves.py"
@@ -310,7 +300,7 @@ def is_part_of(name: str, modules: frozenset[str]) -> bool:
 
 
 def is_pure(path: PurePosixPath) -> bool:
-    return is_part_of(module_of(path), frozenset(f"orchestrator.{name}" for name in PURE)) or (
+    return is_part_of(module_of(path), PURE) or (
         path == PurePosixPath("actors/runtime/steps/ledger.py") or path.parent == PROTOCOL
     )
 
@@ -339,6 +329,14 @@ def wrong_imports(source: Source) -> list[str]:
     ]
 
 
+def crossings(source: Source) -> list[str]:
+    """Return the imports of services from the orchestrator. The two only exchange messages."""
+    path, tree, _ = source
+    names = imported(tree) if path.parts[0] == "actors" else ()
+    orchestrator = frozenset({"orchestrator"})
+    return [f"{path} imports {name}" for name in names if is_part_of(name, orchestrator)]
+
+
 def import_cycle(modules: Iterable[Source]) -> list[str]:
     """Files that form an import cycle, including imports in functions or only for types."""
     trees = {module_of(path): tree for path, tree, _ in modules}
@@ -363,7 +361,7 @@ def stray_sqlite(source: Source) -> list[str]:
         f"{path} imports {name}"
         for name in imported(tree)
         if is_part_of(name, frozenset({"sqlite3", "_sqlite3"}))
-        and not path.is_relative_to("orchestrator/storage/sqlite")
+        and not path.is_relative_to("raytx/storage/sqlite")
     ]
 
 

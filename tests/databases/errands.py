@@ -7,7 +7,7 @@ from psycopg import Connection
 from pydantic import BaseModel
 
 from raytx import App, Call, DatabaseService, Flow, Refused, Service, Tx
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing import provider_books, run_all
 from raytx.testing.contract import check, flows
 from raytx.testing.run_all import CheckPlan

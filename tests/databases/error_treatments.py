@@ -30,11 +30,11 @@ from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.handlers import invocation
 from raytx.lending.link import PsycopgLink
-from raytx.orchestrator.storage.app_sql import Timeouts
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.storage.app_sql import Timeouts
 from raytx.testing.postgres_server import PostgresServer
+from raytx.values.codec import encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind
 
 SQLSTATES = [*sorted(code for code in psycopg.errors._sqlcodes if len(code) == 5), "ZZ999"]
 # The numbers that MySQL 8.4 and its clients report. Those from 10,000 appear only in its log.

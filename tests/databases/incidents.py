@@ -20,8 +20,8 @@ from raytx.console.security import Access
 from raytx.console.site import build_site
 from raytx.deploy.in_process.host import Host
 from raytx.orchestrator.core.flows.driver import FlowDriver
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.storage.engines import place_at
+from raytx.wire.statuses import read_statuses
 from unit.console.site import FakeConnection
 
 NOWHERE = OnPostgres.NOWHERE

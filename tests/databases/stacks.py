@@ -16,9 +16,9 @@ from raytx import DatabaseService
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.hazards.rules import DEFAULT_RULES
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.values.codec import encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind
 
 DRIVERS = ("psycopg", "psycopg2", "psycopg_async", "asyncpg")
 NOTES = """CREATE TABLE notes (

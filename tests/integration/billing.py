@@ -15,7 +15,7 @@ from typer.testing import CliRunner, Result
 from built_commands import build_cli
 from integration import billing_app
 from raytx import App, Client, Settings, TransactionQuery, connect
-from raytx.orchestrator.application.app_names import portable_path
+from raytx.application.app_names import portable_path
 
 
 class Billing:

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from integration.shop import Shop, open_shop
+from raytx.definitions.settings import Settings
 from raytx.deploy.processes.ray_head import leave, open_head
-from raytx.orchestrator.definitions.settings import Settings
 
 # By default, Ray samples the machine and all processes every 5 s. No test reads these samples.
 os.environ["REPORTER_UPDATE_INTERVAL_MS"] = "600000"

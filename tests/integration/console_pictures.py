@@ -31,9 +31,9 @@ from integration.console_browser import DESK, PHONE, opened_page, running_browse
 from manual import ROOT
 from polling import WAIT_S
 from raytx import Settings, connect
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.data_directory import DataDirectory
 from signals import send_signal
 
 WIDTHS = {"": DESK, "-phone": PHONE}

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from polling import WAIT_S
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 
 
 class LifecycleCommands:

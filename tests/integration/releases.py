@@ -15,7 +15,7 @@ from forked_commands import run_command
 from integration.project_commands import result_of
 from polling import WAIT_S, until
 from raytx import Client, RaytxError
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 T = TypeVar("T")
 APP = """

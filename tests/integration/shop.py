@@ -14,8 +14,8 @@ from polling import WAIT_S
 from raytx import Settings, connect
 from raytx.admin.audit.auditor import audit
 from raytx.client.client import Client
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.data_directory import DataDirectory
 from signals import send_signal
 
 APP = "raytx.actors.shop:app"

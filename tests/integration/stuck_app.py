@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from raytx import App, Saga, Step
 from raytx.actors.service import Service, State
-from raytx.orchestrator.definitions.definition import Context
+from raytx.definitions.definition import Context
 
 
 class Input(BaseModel):

@@ -13,8 +13,8 @@ import pytest
 
 from polling import WAIT_S
 from raytx import Client
+from raytx.errors import DefiniteError
 from raytx.loadgen.chaos.ray_cluster import MachineCluster
-from raytx.orchestrator.errors import DefiniteError
 from raytx.testing.postgres_server import PostgresServer
 
 APP = """

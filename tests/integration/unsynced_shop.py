@@ -1,7 +1,7 @@
 """The serializable shop, on databases that never sync. A chaos run must find that out."""
 
 from raytx.actors.shop.serializable import app
-from raytx.orchestrator.storage.sqlite import database
+from raytx.storage.sqlite import database
 
 database._PRAGMAS += ("PRAGMA synchronous = OFF",)
 database.WriteAheadLog.sync = lambda _: None

@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 
 from polling import WAIT_S
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.processes import identify, wait_for_exit
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.processes import identify, wait_for_exit
 from signals import send_signal
 
 

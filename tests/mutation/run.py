@@ -40,7 +40,7 @@ QUICK_TESTS = (
     "tests/unit/client",
     "tests/unit/orchestrator/core",
     "tests/unit/orchestrator/shard",
-    "tests/unit/orchestrator/telemetry/test_metrics_shipped.py",
+    "tests/unit/telemetry/test_metrics_shipped.py",
 )
 OTHER_TESTS = (
     "tests/cpu/actors",
@@ -48,7 +48,7 @@ OTHER_TESTS = (
     "tests/cpu/orchestrator/shard",
     "tests/simulation",
     "tests/system/actors",
-    "tests/system/orchestrator/app_code/test_user_code_error_lines.py",
+    "tests/system/app_code/test_user_code_error_lines.py",
 )
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from postgres_storage.postgres_log import PostgresLog
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from unit.orchestrator.transaction_log.log_bench import DAY
 
 

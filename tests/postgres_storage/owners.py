@@ -5,14 +5,14 @@ from __future__ import annotations
 import itertools
 from contextlib import ExitStack, closing
 
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.days import DAY_MS
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.tables import ServiceChanges
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.days import DAY_MS
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.storage.tables import ServiceChanges
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Begun, Decided, Decision
 
 NOW = 1_700_000_000_000
 PARTITION = 7

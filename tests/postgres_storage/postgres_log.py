@@ -4,7 +4,7 @@ from contextlib import closing
 
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.wire.records import Decided, Decision
 from unit.orchestrator.transaction_log.log_bench import NOW, Log
 
 

@@ -16,13 +16,13 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.app_tables import AppTables
-from raytx.orchestrator.storage.postgres.days import DAY_MS
-from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.values.codec import decode_plain, encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.app_tables import AppTables
+from raytx.storage.postgres.days import DAY_MS
+from raytx.storage.postgres.url import find_url
+from raytx.values.codec import decode_plain, encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Status
 from sql_example import own_tables
 
 NOW_MS = 1_800_000_000_000

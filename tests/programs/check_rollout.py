@@ -23,8 +23,8 @@ from polling import WAIT_S, until
 from programs.releases import MANUAL
 from programs.shop_books import CENTS, LAMPS, Customers, WatchedProvider, mistakes
 from raytx import __version__
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from raytx.testing.postgres_server import PostgresServer
 from signals import send_signal
 from tests.earlier_releases import ReleaseReplica

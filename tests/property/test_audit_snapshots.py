@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raytx.admin.audit.rules import ExpectedRows, Found, Verdict, judge
-from raytx.orchestrator.application.participant import StepState
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.application.participant import StepState
+from raytx.definitions.definition import Step
+from raytx.wire.ids import make_id
+from raytx.wire.records import TransactionState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

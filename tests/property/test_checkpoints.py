@@ -16,10 +16,10 @@ import apsw
 import pytest
 
 from chaos.disk_story import FOLD_PAGES, Lives, LostError, log_story, states_of, store_story
-from raytx.orchestrator.storage.sqlite.checkpoint import WriteAheadLog
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, WAL_PAGES
+from raytx.storage.sqlite.checkpoint import WriteAheadLog
+from raytx.storage.sqlite.disk import REAL_FILES, WAL_PAGES
 from raytx.testing.disk.simulated_disk import Crashed, SimulatedFiles
-from unit.orchestrator.storage.disk_bench import TEMPLATE
+from unit.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
     import sqlite3

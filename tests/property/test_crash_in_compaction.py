@@ -10,24 +10,16 @@ import pytest
 from chaos.disk_story import HOUR_MS, NOW, Lives, State, Story, states_of, with_frequent_checkpoints
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Decision, Ended
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.tables import SqliteLogTables
 from raytx.testing.disk.simulated_disk import SimulatedDisk
-from unit.orchestrator.storage.disk_bench import (
-    LOG,
-    RESERVED,
-    TEMPLATE,
-    VAULT,
-    ended,
-    open_store,
-    put,
-)
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Decision, Ended
 from unit.orchestrator.transaction_log.log_bench import begun, decided
+from unit.storage.disk_bench import LOG, RESERVED, TEMPLATE, VAULT, ended, open_store, put
 
 TRANSACTIONS = 12
 LATER_MS = NOW + 100 * HOUR_MS

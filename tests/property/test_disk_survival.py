@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from chaos.disk_story import Lives, LostError, log_story, states_of, store_story
-from raytx.orchestrator.storage.sqlite import database as database_module
-from raytx.orchestrator.storage.sqlite import disk_failure
-from unit.orchestrator.storage.disk_bench import TEMPLATE
+from raytx.storage.sqlite import database as database_module
+from raytx.storage.sqlite import disk_failure
+from unit.storage.disk_bench import TEMPLATE
 
 if TYPE_CHECKING:
     from chaos.disk_story import State, Story

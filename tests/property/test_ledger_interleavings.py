@@ -15,12 +15,12 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.definitions.definition import encode_plain
+from raytx.storage.sqlite.readers import SqliteServiceSnapshot
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Status
 
 STOCK = 30
 TRANSACTIONS = 6

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from property.memory_directory import RESERVED_BYTES, memory_directory
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import began_ms_of, make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Record
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.ids import began_ms_of, make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Begun, Decided, Decision, Ended, Parked, Record
 
 NOW = 1_700_000_000_000
 RETENTION_MS = 10_000

@@ -10,7 +10,7 @@ import psycopg
 from raytx.testing.postgres_server import PostgresServer, find_programs
 from release.reading import folder
 import shutil
-from raytx.orchestrator.storage.system import state_folder
+from raytx.storage.system import state_folder
 
 # The samples of data format 3, which have the contents of the directories with the same names.
 DUMPS = ("shop_killed", "library")

@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from raytx import App, Client, connect
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.reading import raytx
 

@@ -16,8 +16,8 @@ from databases.banks import new_database, sql
 from polling import WAIT_S, until
 from raytx import Client, DefiniteError, Operator, connect
 from raytx.loadgen.chaos.ray_cluster import free_port
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from raytx.testing.postgres_server import PostgresServer
 from release.arena import till_site
 from release.postgres_dumps import restore

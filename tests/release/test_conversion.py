@@ -9,13 +9,13 @@ import raytx
 from raytx.admin.data.backup import back_up, loaded
 from raytx.deploy.databases.settle import settle
 from raytx.deploy.start_stop import bring_up
-from raytx.orchestrator.storage.contents import digest_of
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import NEWEST_SCHEMAS, data_version, is_outdated
-from raytx.orchestrator.storage.migrations.postgres_steps import SCHEMA_VERSION
-from raytx.orchestrator.storage.sqlite.migrations import schema_after
-from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
-from raytx.orchestrator.wire.runs import of_fence
+from raytx.storage.contents import digest_of
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import NEWEST_SCHEMAS, data_version, is_outdated
+from raytx.storage.migrations.postgres_steps import SCHEMA_VERSION
+from raytx.storage.sqlite.migrations import schema_after
+from raytx.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
+from raytx.wire.runs import of_fence
 from release import reading
 from release.postgres_dumps import restore
 

@@ -14,7 +14,7 @@ from polling import WAIT_S
 from raytx import Client, DefiniteError, Operator, connect
 from two_banks import sample_transfer
 from raytx.actors.shop.examples import sample_order, sample_return
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from release.postgres_dumps import DUMPS, restore
 from release.reading import DIRECTORIES, contents, expected, raytx, unpack, wait_until_ended
 from release.stored_formats import APPS, lasting, lost

@@ -11,7 +11,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from raytx.cli.new import EXAMPLES
-from raytx.orchestrator.extras import LEFT_OUT_OF_SLIM
+from raytx.extras import LEFT_OUT_OF_SLIM
 from release.distributions import ROOT, build, checkout
 import os
 

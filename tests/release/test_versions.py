@@ -8,8 +8,8 @@ import pytest
 
 import raytx
 from raytx.doctor.installation import examine_data
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import (
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import (
     DIRECTORY_FORMATS,
     POSTGRES_FORMATS,
     data_version,

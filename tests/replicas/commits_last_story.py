@@ -27,8 +27,8 @@ from raytx.admin.audit.auditor import audit
 from raytx.deploy.start_stop import bring_down
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
-from raytx.orchestrator.wire.messages import first_execution
 from raytx.testing.postgres_server import PostgresServer
+from raytx.wire.messages import first_execution
 from replicas.deciding_books import KINDS, ShopBooks, kind_of
 from replicas.deciding_shop import ITEMS, STOCK_SCHEMA, WALLETS_SCHEMA
 from signals import innermost_pid, send_signal

@@ -24,7 +24,7 @@ def importable_apps(monkeypatch):
 def contender(postgres_url, monkeypatch):
     """Creates replicas for which no time passes: a lease is renewed only by a write."""
     for name in ("lease.RENEW_S", "lease.LEASE_S", "presence.SILENT_S"):
-        monkeypatch.setattr(f"raytx.orchestrator.storage.postgres.{name}", 3_600.0)
+        monkeypatch.setattr(f"raytx.storage.postgres.{name}", 3_600.0)
     monkeypatch.setattr("raytx.deploy.replicas.election.WRITE_S_MAX", 3_600.0)
     monkeypatch.setattr("raytx.deploy.replicas.election.REPEAT_S", 0.0)
     with ExitStack() as stack:

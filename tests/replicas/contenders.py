@@ -7,15 +7,15 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from raytx import App
+from raytx.definitions.settings import PROTOCOL_VERSION
 from raytx.deploy.replicas.election import Ballot, Candidate, end_sessions_of
 from raytx.deploy.replicas.reach import Reach
-from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord, ReplicaRole
-from raytx.orchestrator.storage.postgres import lease
-from raytx.orchestrator.storage.postgres.presence import LOOKS_MISSED, Presence
-from raytx.orchestrator.storage.processes import ProcessId
-from raytx.orchestrator.wire.runs import of_replica
+from raytx.storage.engines import place_at
+from raytx.storage.place import DeploymentRecord, ReplicaRole
+from raytx.storage.postgres import lease
+from raytx.storage.postgres.presence import LOOKS_MISSED, Presence
+from raytx.storage.processes import ProcessId
+from raytx.wire.runs import of_replica
 
 _NUMBERS = count(1)
 

@@ -10,8 +10,8 @@ import psycopg
 
 from polling import WAIT_S, until
 from raytx import connect
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from tests.steady_load import longest_gap, repeating
 from tests.story_output import say
 

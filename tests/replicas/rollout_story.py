@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from polling import WAIT_S, until
 from raytx import __version__
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.migrations.formats import data_version
 from raytx.testing.postgres_server import PostgresServer
 from replicas import rollout_shop
 from replicas.rollout_orders import RolloutShop

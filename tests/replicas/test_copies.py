@@ -17,14 +17,14 @@ from raytx.deploy import remote_control
 from raytx.deploy.processes.leftovers import clean_up
 from raytx.deploy.replicas.election import Ballot
 from raytx.deploy.start_stop import bring_down
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import UNCONFIRMED
-from raytx.orchestrator.storage.postgres import lease
-from raytx.orchestrator.storage.postgres.reader_pool import _close_idle
-from raytx.orchestrator.storage.processes import identify
-from raytx.orchestrator.wire.address import ActorAddress
+from raytx.errors import DefiniteError, IndefiniteError
+from raytx.storage.engines import place_at
+from raytx.storage.place import UNCONFIRMED
+from raytx.storage.postgres import lease
+from raytx.storage.postgres.reader_pool import _close_idle
+from raytx.storage.processes import identify
 from raytx.testing.postgres_server import PostgresServer, find_programs
+from raytx.wire.address import ActorAddress
 from signals import send_signal
 
 # libpq's variables decide which server this names.

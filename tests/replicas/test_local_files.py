@@ -8,7 +8,7 @@ from zipfile import ZipFile
 from raytx.deploy.code_copy import CodeCopier, entries_of, fetch_code, pack_code
 from raytx.deploy.processes.ray_worker import HEAD_PREFIX
 from raytx.deploy.replicas.folder import ReplicaFolder
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 
 def test_only_the_files_of_a_killed_replica_are_removed(tmp_path):

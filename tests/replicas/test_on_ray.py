@@ -20,8 +20,8 @@ from raytx import connect
 from raytx.loadgen.chaos.deploys import MODULE
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.lease import read_lease
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.lease import read_lease
 from signals import send_signal
 from system.serve.webhook_receiver import SECRET
 
@@ -47,7 +47,7 @@ class Tally(SerializableService):
 # The supervisor's role loses its login just after the supervisor has taken the lease.
 WITH_BROKEN_LOGIN = """
 import psycopg
-from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from raytx.storage.postgres.place import PostgresPlace
 from tallies import app
 
 def hand_over(place, record, first=PostgresPlace.hand_over):

@@ -17,12 +17,12 @@ from raytx.admin.health.observation import Observed
 from raytx.cli.main import cli
 from raytx.deploy import gateway_client
 from raytx.deploy.databases.settle import free_rows
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.rpc.framing import encode
-from raytx.orchestrator.rpc.gateway import ForwardedCall, Gateway
-from raytx.orchestrator.rpc.open_port import OpenPort
-from raytx.orchestrator.storage.postgres import lease, place
-from raytx.orchestrator.wire.address import ActorAddress
+from raytx.errors import DefiniteError
+from raytx.rpc.framing import encode
+from raytx.rpc.gateway import ForwardedCall, Gateway
+from raytx.rpc.open_port import OpenPort
+from raytx.storage.postgres import lease, place
+from raytx.wire.address import ActorAddress
 
 UP = ("up", "--foreground", "--listen", "127.0.0.1:0")
 

@@ -14,11 +14,11 @@ from raytx import App, DatabaseService
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.deploy.replicas import election
 from raytx.deploy.replicas.election import Ballot
-from raytx.orchestrator.storage import connection_limit
-from raytx.orchestrator.storage.postgres import lease
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection
-from raytx.orchestrator.storage.postgres.reader_pool import Reader
-from raytx.orchestrator.storage.postgres.session_marks import OwnMark, mark_of
+from raytx.storage import connection_limit
+from raytx.storage.postgres import lease
+from raytx.storage.postgres.connection import PostgresConnection
+from raytx.storage.postgres.reader_pool import Reader
+from raytx.storage.postgres.session_marks import OwnMark, mark_of
 from raytx.testing.postgres_server import PostgresServer
 
 

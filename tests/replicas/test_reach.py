@@ -14,9 +14,9 @@ from raytx import App
 from raytx.deploy.replicas import election
 from raytx.deploy.replicas.election import Ballot
 from raytx.deploy.replicas.reach import EXPECTS, Reach
-from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.lease import read_lease
+from raytx.rpc.gateway import Gateway
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.lease import read_lease
 from raytx.testing.postgres_server import PostgresServer
 from release.envelopes import banks_server
 from web_services.web_banks import BAD_GATEWAY, WebBank, WebBanksRig

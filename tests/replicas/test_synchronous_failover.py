@@ -10,9 +10,9 @@ from polling import until
 from postgres_storage.dumps import dump
 from postgres_storage.owners import Log, Service, Stores
 from raytx import Settings
-from raytx.orchestrator.storage.postgres import histories
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.tables import SupersededError
+from raytx.storage.postgres import histories
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.storage.tables import SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 

@@ -13,12 +13,12 @@ from raytx.deploy import gateway_client
 from raytx.deploy.code_copy import copy_code
 from raytx.deploy.connection.attachment import import_deployed
 from raytx.deploy.gateway_client import WaitReason
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import stopped
-from raytx.orchestrator.storage.postgres.reader_pool import _close_idle, borrowed
-from raytx.orchestrator.wire.address import ActorAddress
+from raytx.errors import DefiniteError, IndefiniteError
+from raytx.storage.engines import place_at
+from raytx.storage.place import stopped
+from raytx.storage.postgres.reader_pool import _close_idle, borrowed
 from raytx.testing.postgres_server import PostgresServer
+from raytx.wire.address import ActorAddress
 
 APP = "tallies:app"
 NOBODY = ActorAddress("gone", b"token", host="127.0.0.1", port=1)

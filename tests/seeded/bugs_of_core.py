@@ -46,7 +46,7 @@ CORE: Final = (
             Edit(
                 f"{_SAGA_DRIVER}._commit",
                 "self._decisions.decide(txn, decided)",
-                "from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus\n"
+                "from raytx.wire.messages import OutcomeMessage, OutcomeStatus\n"
                 "    self._decisions.decide(txn, decided)\n"
                 "    for caller in txn.audience.callers:\n"
                 "        self._call.effects.outcomes.append((caller, "

@@ -9,9 +9,9 @@ from seeded.patching import Bug, Edit
 _LOG_STORE = "raytx.orchestrator.transaction_log.store:LogStore"
 _APPEND_BATCH = "raytx.orchestrator.transaction_log.append:AppendBatch"
 _RECOVERY = "raytx.orchestrator.core.recovery.recovery:Recovery"
-_LOG_CONTENTS = "raytx.orchestrator.storage.memory.log_tables:LogContents"
+_LOG_CONTENTS = "raytx.storage.memory.log_tables:LogContents"
 _WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
-_MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
+_MEMORY_TABLES = "raytx.storage.memory.tables:MemoryTables"
 _LOG_WRITER = "raytx.orchestrator.transaction_log.group_commit:LogWriter"
 _LOG_PROCESS = "raytx.orchestrator.transaction_log.actor:LogProcess"
 

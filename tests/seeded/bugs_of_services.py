@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from raytx.actors.runtime.steps.ledger import Action, RowState
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 from seeded.patching import Bug, Cell, Edit
 
 _BATCH_RUNNER = "raytx.actors.runtime.batches.batch:BatchRunner"
-_MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
+_MEMORY_TABLES = "raytx.storage.memory.tables:MemoryTables"
 _STORE = "raytx.actors.runtime.stored_state.store:Store"
 _INQUIRER = "raytx.actors.runtime.inquiries.inquirer:Inquirer"
 _PARTICIPANT_ACTOR = "raytx.actors.runtime.participant_actor:ParticipantActor"
@@ -184,7 +184,7 @@ SERVICES: Final = (
             Edit(
                 f"{_INQUIRER}._inquire",
                 "self._parts.meter.inquiries += len(held)",
-                "from raytx.orchestrator.wire.messages import Command, Kind; "
+                "from raytx.wire.messages import Command, Kind; "
                 "self._parts.obey([CommandBatch(1, '', '', [\n"
                 "    Command(*key, Kind.ROLLBACK, 0, one.epoch, '') for key, one in "
                 "held.items()\n"

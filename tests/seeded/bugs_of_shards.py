@@ -9,7 +9,7 @@ from seeded.patching import Bug, Edit
 _APPENDER = "raytx.orchestrator.shard.log_append:Appender"
 _SHARD = "raytx.orchestrator.shard.actor:Shard"
 _CONNECTION = "raytx.client.connection:Connection"
-_BATCHING_CLIENT = "raytx.orchestrator.rpc.batching:BatchingClient"
+_BATCHING_CLIENT = "raytx.rpc.batching:BatchingClient"
 
 SHARDS: Final = (
     Bug(

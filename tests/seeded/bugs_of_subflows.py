@@ -10,7 +10,7 @@ SUBFLOWS: Final = (
         "a try runs again if its key expires before the service has stored its outcome",
         (
             Edit(
-                "raytx.orchestrator.storage.memory.log_tables:LogContents._related",
+                "raytx.storage.memory.log_tables:LogContents._related",
                 "if not parent.ended_ms:",
                 "if False:",
             ),
@@ -22,7 +22,7 @@ SUBFLOWS: Final = (
         "a parent that is submitted again after a restore does not find its child's receipts",
         (
             Edit(
-                "raytx.orchestrator.wire.receipt_names:ChildName.of",
+                "raytx.wire.receipt_names:ChildName.of",
                 'parent.identity if parent.redrive_of else ""',
                 "parent.identity",
             ),

@@ -78,7 +78,7 @@ SYNCS: Final = (
         "the server has lost unsynced commits, but their owner continues from its caches",
         (
             Edit(
-                "raytx.orchestrator.storage.memory.tables:MemoryTables.confirm",
+                "raytx.storage.memory.tables:MemoryTables.confirm",
                 "len(self._journal.entries) < self._length",
                 "False",
             ),

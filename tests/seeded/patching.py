@@ -22,7 +22,7 @@ from typing import Any
 from unittest.mock import patch
 
 from raytx.actors.runtime.steps.ledger import TABLE, Action, RowState
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 
 # The source of functions that are already patched, so that a second edit can build on it.
 _texts: dict[CodeType, str] = {}

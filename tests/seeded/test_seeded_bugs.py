@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raytx.actors.runtime.steps.ledger import Action, RowState, decide
-from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import Options
+from raytx.wire.messages import Command, Kind
 from seeded.bugs import BUGS
 from seeded.catch import SCHEDULES, blackout, hunt, hunt_again, known_schedules, simulator
 from seeded.patching import Bug, Cell, Edit

@@ -24,10 +24,10 @@ from raytx import (
     Subflow,
     Tx,
 )
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act
 from raytx.testing import Simulator, Workload
 from raytx.testing.simulation.sweeps.scripted_cluster import ProviderFault
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act
 from simulation.club_cluster import Driven
 from simulation.databases.model import with_empty_databases
 from simulation.generated_sql import Tables

@@ -7,9 +7,9 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.actors.service import Call, NotYet, Refused, Service, State
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Context, Step
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.application.app import App
+from raytx.definitions.definition import Context, Step
+from raytx.definitions.saga import Saga
 
 
 class Purchase(BaseModel):

@@ -5,11 +5,11 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Begun, StoredTransaction
 from raytx.testing.simulation.schedule import settle
 from raytx.testing.simulation.simulator import run_opening
 from raytx.testing.simulation.sweeps.scripted_cluster import EVERY_ROLE, ScriptedCluster
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act, Begun, StoredTransaction
 
 
 def in_ms(when: datetime | timedelta) -> int:

@@ -39,8 +39,8 @@ from raytx.actors.runtime.databases.protocol.jobs import Job, Purge
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.flows import driver
-from raytx.orchestrator.wire.records import Decided
 from raytx.testing.simulation import simulator
+from raytx.wire.records import Decided
 from simulation.hunt import run_case
 from simulation.witnesses import KNOWN
 

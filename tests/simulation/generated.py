@@ -30,8 +30,8 @@ from raytx import (
     Tx,
     WaitTimeout,
 )
-from raytx.orchestrator.definitions.definition import Context
-from raytx.orchestrator.errors import ErrorCode
+from raytx.definitions.definition import Context
+from raytx.errors import ErrorCode
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.fault_options import OPEN_MAX, OVERTIME_MS, with_aim
 from raytx.testing.simulation.seeded_random import SeededRandom

@@ -27,9 +27,9 @@ from raytx import (
     StepError,
     Tx,
 )
-from raytx.orchestrator.wire.ids import partition_of_key
-from raytx.orchestrator.wire.records import Parked
 from raytx.testing import Simulator, Workload
+from raytx.wire.ids import partition_of_key
+from raytx.wire.records import Parked
 from simulation.club_cluster import Driven
 from simulation.databases.model import with_empty_databases
 from simulation.generated_sql import Tables

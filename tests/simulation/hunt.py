@@ -14,8 +14,8 @@ import typer
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.storage.system import processor_count
+from raytx.definitions.definition import decode_plain
+from raytx.storage.system import processor_count
 from raytx.testing import Simulator, tell
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches

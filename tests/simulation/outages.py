@@ -9,11 +9,11 @@ from functools import cache, partial
 from itertools import product
 
 from raytx import App, Flow, StepError, Tx
-from raytx.orchestrator.wire.records import Decision
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.wire.records import Decision
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
 from simulation.databases.server import RowWait

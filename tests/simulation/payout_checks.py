@@ -7,18 +7,18 @@ from functools import partial
 import msgspec
 
 from raytx import Call
+from raytx.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.core.state.states import RunState
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import CATALOGUE, ErrorCode
-from raytx.orchestrator.shared_policy.provider_keys import current_attempt
-from raytx.orchestrator.wire.messages import ActKind, Command, Kind, Redrive
-from raytx.orchestrator.wire.records import Decision, StoredTransaction
-from raytx.orchestrator.wire.replacements import plain_name
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.shared_policy.provider_keys import current_attempt
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.wire.messages import ActKind, Command, Kind, Redrive
+from raytx.wire.records import Decision, StoredTransaction
+from raytx.wire.replacements import plain_name
+from raytx.wire.step_names import StepKind
 
 OWN_ABORT = "REJECTED"
 KEYS_KEPT_MS = 24 * 3_600_000

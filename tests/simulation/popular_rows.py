@@ -8,11 +8,11 @@ from dataclasses import replace
 from functools import cache, partial
 
 from raytx import App, Flow, Tx
-from raytx.orchestrator.wire.records import Decision
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.wire.records import Decision
 from simulation.databases.faults import ANOTHER_WRITER, ROWS
 from simulation.databases.model import Model, with_empty_databases
 from simulation.engine.operations.payments import Payments, request_of

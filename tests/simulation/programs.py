@@ -29,7 +29,7 @@ from raytx import (
     State,
     TooLittle,
 )
-from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.app_code.cpu_limit import thread_limit
 
 PIECES = ("z0", "z1")
 READS = ("get", "item", "in", "scan", "scan", "scan", "page", "len", "bool", "keys", "items")

@@ -3,8 +3,8 @@
 from datetime import UTC, datetime, timedelta
 
 from raytx import App, Schedule
-from raytx.orchestrator.wire.log_messages import ScheduleMove
-from raytx.orchestrator.wire.records import encode
+from raytx.wire.log_messages import ScheduleMove
+from raytx.wire.records import encode
 from simulation.club import Entry, booking, ledger, seats
 from simulation.club_cluster import Driven
 

@@ -13,10 +13,10 @@ from functools import cache
 from typing import NamedTuple
 
 from raytx import App, Call, Flow, NotYet, Refused, SerializableService, State, StepError, Tx
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.wire.records import Begun
+from raytx.definitions.definition import decode_plain
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.wire.records import Begun
 from simulation.generated import BLOCK, Input
 from simulation.programs import Carrier, Program, Result
 

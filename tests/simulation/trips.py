@@ -13,10 +13,10 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
-from raytx.orchestrator.definitions.definition import Context, RollbackOrder, Step
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.application.app import App
+from raytx.application.participant import LedgerRow, ServiceAudit
+from raytx.definitions.definition import Context, RollbackOrder, Step
+from raytx.definitions.saga import Saga
 
 PLACES = 40
 

@@ -18,8 +18,8 @@ from raytx import App, Call, DefiniteError, Service, connect
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.admin.data.export import export
 from raytx.cli.main import cli
-from raytx.orchestrator.values.exported import JsonValues
-from raytx.orchestrator.wire.messages import Kind
+from raytx.values.exported import JsonValues
+from raytx.wire.messages import Kind
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, asleep, visit
 from stored_data.exporting import exported

@@ -25,13 +25,13 @@ from raytx import (
 from raytx.admin.data.forget import Erasure
 from raytx.admin.timeline.history import timeline
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.postgres.tables import PostgresTables
-from raytx.orchestrator.storage.sqlite.tables import SqliteTables
-from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log import erasures
-from raytx.orchestrator.wire.erasure import REPLACEMENTS
-from raytx.orchestrator.wire.records import Record
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.storage.postgres.tables import PostgresTables
+from raytx.storage.sqlite.tables import SqliteTables
+from raytx.storage.tables import StoreError
+from raytx.wire.erasure import REPLACEMENTS
+from raytx.wire.records import Record
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, answered, asleep, assert_audit_passes, settle, visit
 from stored_data.erasing import OF_ANN, forget, on_sqlite, places_of

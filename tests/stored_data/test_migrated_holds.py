@@ -11,8 +11,8 @@ from raytx import App, DefiniteError, Service
 from raytx.actors.runtime.migrations import migrator
 from raytx.deploy.in_process import host
 from raytx.orchestrator.core.locks import locking_steps
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.messages import Kind
+from raytx.storage.engines import place_at
+from raytx.wire.messages import Kind
 from stored_data import theatre
 from stored_data.clinic import assert_audit_passes
 from stored_data.theatre import app_with, asleep, hall, lock_rows, pay, run, start, state_of

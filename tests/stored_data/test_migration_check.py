@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from raytx import backward_compatible
 from raytx.deploy.check.migration_check import MigrationTrials, one_way_warnings
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from stored_data.theatre import Hall, app_with, asleep, run, start
 
 

@@ -9,8 +9,8 @@ from datetime import timedelta
 import pytest
 
 from raytx import IndefiniteError, Operator, RaytxError, RetryPolicy
-from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.tables import StoreError
 
 on_sqlite = pytest.mark.parametrize("data", ["sqlite"], indirect=True)
 

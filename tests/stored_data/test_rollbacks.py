@@ -16,7 +16,7 @@ from raytx.admin.data.backup import copy_deployment
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import observe
 from raytx.admin.timeline.history import timeline
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from stored_data import clinic
 from stored_data.clinic import ANN, Visit, rooms, till
 

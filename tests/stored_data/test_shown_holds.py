@@ -17,8 +17,8 @@ from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.client.changes import read_page
 from raytx.client.json_forms import json_commit
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.storage.engines import place_at
+from raytx.wire.statuses import read_statuses
 from stored_data import theatre
 from stored_data.theatre import asleep, lock_rows, pay, run, start
 

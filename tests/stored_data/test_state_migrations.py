@@ -18,10 +18,10 @@ from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.admin.data.backup import copy_deployment
 from raytx.deploy.check.migration_check import applied_migrations
 from raytx.deploy.in_process import actor_group, host
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.wire.messages import Caution, Kind
+from raytx.storage.engines import place_at
+from raytx.storage.tables import StoreError
 from raytx.testing import ServiceBench
+from raytx.wire.messages import Caution, Kind
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, answered, asleep, visit
 

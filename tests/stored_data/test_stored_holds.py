@@ -13,9 +13,9 @@ from raytx import IndefiniteError, Operator
 from raytx.actors.runtime.stored_state.store import decode_lock, lock_columns
 from raytx.admin.audit.auditor import audit
 from raytx.admin.data.backup import copy_deployment
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log import eraser
-from raytx.orchestrator.wire.messages import Kind
+from raytx.storage.engines import place_at
+from raytx.wire.messages import Kind
 from stored_data import theatre
 from stored_data.clinic import ANN, assert_audit_passes, read_log, settle
 from stored_data.erasing import forget, on_sqlite, places_of

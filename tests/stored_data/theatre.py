@@ -24,8 +24,8 @@ from raytx import (
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.deploy.in_process import host
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.messages import Kind
+from raytx.storage.engines import place_at
+from raytx.wire.messages import Kind
 
 
 class Order(BaseModel):

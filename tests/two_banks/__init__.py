@@ -8,9 +8,9 @@ from typing import Any, Self
 from pydantic import Field, model_validator
 
 from raytx.actors.models import LINES_MAX, Identifier, Message
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Context, Step
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.application.app import App
+from raytx.definitions.definition import Context, Step
+from raytx.definitions.saga import Saga
 from two_banks.accounts import Accounts, OpeningLine, TransferAmount
 
 NORTH = "north_bank"

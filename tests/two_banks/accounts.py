@@ -26,7 +26,7 @@ from raytx.actors.models import (
     Result,
 )
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
+from raytx.application.participant import LedgerRow, ServiceAudit
 
 TransferAmount = Annotated[int, Field(strict=True, gt=0, le=AMOUNT_MINOR_MAX)]
 _ACCOUNTS = StoredAccounts(

@@ -11,10 +11,10 @@ import pytest
 
 from raytx.actors.models import REFUSALS, RefusalCode
 from raytx.actors.runtime.steps.ledger import TABLE, RowState
+from raytx.errors import CATALOGUE, ErrorCode
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, PLANNED
 from raytx.orchestrator.core.state.transaction import TRANSITIONS
-from raytx.orchestrator.errors import CATALOGUE, ErrorCode
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = [
@@ -138,7 +138,7 @@ def test_every_link_has_a_target(path: Path) -> None:
 
 
 def test_every_link_in_the_source_has_a_target(tmp_path: Path) -> None:
-    files = [*SOURCES, *ROOT.glob("orchestrator/**/*.yaml"), *ROOT.glob("web/raytx_web/**/*.py")]
+    files = [*SOURCES, *ROOT.glob("raytx/telemetry/*.yaml"), *ROOT.glob("web/raytx_web/**/*.py")]
     named = {link for path in files for link in PAGE_LINK.findall(path.read_text())}
     assert "how-to/recover.md" in named
     page = tmp_path / "page.md"

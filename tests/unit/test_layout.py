@@ -34,9 +34,9 @@ MAY_SIGNAL = {
     # This throttle calls `send_signal` before its loop, which is too tight for it.
     "benchmarks/many_cores.py",
     # These test the product's own functions for signals, on their children.
-    "tests/system/orchestrator/storage/sqlite/test_database.py",
-    "tests/system/orchestrator/storage/test_owner_lock.py",
-    "tests/system/orchestrator/storage/test_processes.py",
+    "tests/system/storage/sqlite/test_database.py",
+    "tests/system/storage/test_owner_lock.py",
+    "tests/system/storage/test_processes.py",
 }
 
 

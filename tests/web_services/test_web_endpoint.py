@@ -8,7 +8,7 @@ import pytest
 
 from polling import WAIT_S
 from raytx.actors.runtime.databases.web import envelope as wire
-from raytx.orchestrator.rpc.http_connections import Signer
+from raytx.rpc.http_connections import Signer
 
 ENVELOPE = wire.WebEnvelope(7, "session", 1, 1, None, [])
 

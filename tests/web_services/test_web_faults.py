@@ -16,8 +16,8 @@ from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.orchestrator.core.flows.driver import FlowDriver
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.values.codec import encode_plain
+from raytx.wire.messages import Command, Kind
 from web_services.web_banks import BAD_GATEWAY, SECRET, Site, lose_response
 
 TAKE = {"amount": -1}

@@ -18,7 +18,7 @@ from raytx import Abort, DefiniteError, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.databases.web import open_transaction, setup_check
 from raytx.actors.runtime.databases.web.envelope import WebEndpoint
-from raytx.orchestrator.rpc.http_connections import Signer
+from raytx.rpc.http_connections import Signer
 from raytx.testing.postgres_server import PostgresServer
 from raytx_web import after_commit, envelope, reception
 from web_services.web_banks import SECRET, Site, WebBank, WebBanksRig

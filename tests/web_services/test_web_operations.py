@@ -13,7 +13,7 @@ from polling import WAIT_S, until
 from raytx import Settings
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.wire.ids import began_ms_of
 
 ROWS = "SELECT array(SELECT txn FROM raytx_receipts ORDER BY txn)"
 
@@ -116,7 +116,7 @@ def test_answers_are_purged_after_their_receipt(rig):
 @pytest.mark.slow
 def test_an_expired_key_can_be_used_again(rig, monkeypatch, ops):
     lose_order(rig, ops)
-    monkeypatch.setattr("raytx.orchestrator.wire.receipt_names.LostPeriod.proves", lambda *_: False)
+    monkeypatch.setattr("raytx.wire.receipt_names.LostPeriod.proves", lambda *_: False)
     assert rig.run(transfer, 10, key="order").value == [120, 80]
 
 

@@ -6,10 +6,10 @@ from typing import cast
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockTable
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.erasure import ErasableTables, erase_ledger_rows
-from raytx.orchestrator.storage.tables import StoreFullError, StoreRejectedError
-from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.wire.erasure import EraseRequest
+from raytx.storage.erasure import ErasableTables, erase_ledger_rows
+from raytx.storage.tables import StoreFullError, StoreRejectedError
+from raytx.storage.writer_thread import Writer
+from raytx.wire.erasure import EraseRequest
 
 
 async def erase(

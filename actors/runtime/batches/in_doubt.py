@@ -5,7 +5,7 @@ from heapq import nsmallest
 from itertools import islice
 
 from raytx.actors.runtime.steps.ledger import Key
-from raytx.orchestrator.retry import RetryPolicy
+from raytx.retry import RetryPolicy
 
 ASK_AGAIN_MS_MAX = 60_000
 _DOUBLINGS_MAX = 20

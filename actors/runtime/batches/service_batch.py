@@ -11,10 +11,10 @@ from raytx.actors.runtime.steps.ledger import Key, Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.app_code.user_code import context_maker
-from raytx.orchestrator.shared_policy.late_requests import LateRollback
-from raytx.orchestrator.wire.messages import Command, Reply
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.app_code.user_code import context_maker
+from raytx.shared_policy.late_requests import LateRollback
+from raytx.wire.messages import Command, Reply
+from raytx.wire.step_names import StepKind
 
 _ROLLED_BACK = RowState.ROLLED_BACK
 

@@ -17,17 +17,9 @@ from msgspec.structs import replace
 
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockTable
-from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import (
-    ALL_EXECUTIONS,
-    Command,
-    Inquiry,
-    Kind,
-    Position,
-    Reply,
-    Status,
-)
+from raytx.errors import InvariantViolation
+from raytx.wire.ids import began_ms_of
+from raytx.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Position, Reply, Status
 
 # A larger batch is synced at once, because repeating its messages would cost more than the sync.
 UNSYNCED_MESSAGES_MAX: Final = 16

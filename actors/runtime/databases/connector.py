@@ -16,7 +16,7 @@ from raytx.actors.runtime.databases.dialect import (
     name_of,
 )
 from raytx.actors.runtime.databases.port import DatabaseServer, ServerConnection, SpecialCase
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 
 
 class Connector:

@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any, Final, cast
 
 from raytx.actors.runtime.databases.port import Dialect
-from raytx.orchestrator.extras import from_extra
+from raytx.extras import from_extra
 
 # The folders of the dialects, which are also the names of their extras.
 POSTGRES = "postgres"

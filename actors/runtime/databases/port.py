@@ -31,10 +31,10 @@ from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, FailureCau
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.hazards.rules import HazardRules
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.storage.app_sql import Timeouts
-from raytx.orchestrator.storage.connection_limit import ConnectionLimit
-from raytx.orchestrator.storage.place import Loss
+from raytx.limits import LOCK_MS_MAX
+from raytx.storage.app_sql import Timeouts
+from raytx.storage.connection_limit import ConnectionLimit
+from raytx.storage.place import Loss
 
 Handler = Callable[[Any], Any]
 Warn = Callable[[str], None] | None

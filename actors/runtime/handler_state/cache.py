@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raytx.orchestrator.values.notes import without_notes
+from raytx.values.notes import without_notes
 
 _NOTHING: Final[Any] = object()
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, Self
 
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.values.redaction import redact
+from raytx.limits import clipped
+from raytx.values.redaction import redact
 
 # Keys are shortened to this length, because they appear in replies, reports and errors.
 KEY_SHOWN_CHARS_MAX: Final = 256

@@ -22,14 +22,9 @@ from raytx.actors.runtime.handler_state.quantities import (
     check_floor,
     checked_quantity,
 )
-from raytx.orchestrator.limits import is_encodable
-from raytx.orchestrator.storage.tables import ALL_ROWS, ANY_LENGTH, key_range
-from raytx.orchestrator.values.value_types import (
-    NATIVE_ONLY,
-    may_contain_bytes,
-    read_extension,
-    with_extensions,
-)
+from raytx.limits import is_encodable
+from raytx.storage.tables import ALL_ROWS, ANY_LENGTH, key_range
+from raytx.values.value_types import NATIVE_ONLY, may_contain_bytes, read_extension, with_extensions
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_value = msgspec.msgpack.Decoder(ext_hook=read_extension).decode

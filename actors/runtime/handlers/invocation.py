@@ -13,17 +13,17 @@ from pydantic import BaseModel, ValidationError
 from raytx.actors.runtime.handler_state.quantities import AmountError, TooLittle
 from raytx.actors.runtime.handler_state.state import OperationState
 from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
-from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error, traceback_end
-from raytx.orchestrator.app_code.write_guard import CodeWriteError
-from raytx.orchestrator.definitions.definition import describe
-from raytx.orchestrator.definitions.no_result import NOT_AN_EXCEPTION
-from raytx.orchestrator.definitions.tx import Abort
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
-from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
-from raytx.orchestrator.storage.tables import StoreError, SupersededError
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.step_names import StepKind, pivot_method
+from raytx.app_code.user_code import describe_failure, is_app_error, traceback_end
+from raytx.app_code.write_guard import CodeWriteError
+from raytx.definitions.definition import describe
+from raytx.definitions.no_result import NOT_AN_EXCEPTION
+from raytx.definitions.tx import Abort
+from raytx.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.limits import RESULT_BYTES_MAX, clipped
+from raytx.storage.tables import StoreError, SupersededError
+from raytx.telemetry.event_log import log_event
+from raytx.wire.messages import Command, Kind
+from raytx.wire.step_names import StepKind, pivot_method
 
 RETURN_REFUSED: Final = "a handler refuses with `return Refused(code)`, and cannot raise"
 _NO_RESULTS: Final = (Refused, NotYet)

@@ -16,15 +16,15 @@ from raytx.actors.runtime.handler_state.quantities import Hold
 from raytx.actors.runtime.handler_state.state import Pairs, State, decode_value, encode_value
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
 from raytx.actors.runtime.handlers.operation import Operation
+from raytx.app_code.user_code import app_line
+from raytx.definitions.no_result import NoResult
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.hazards.rules import Hazard, HazardRules
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.definitions.no_result import NoResult
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.boxes import unboxed
-from raytx.orchestrator.values.comparison import fields_of, is_record
-from raytx.orchestrator.values.plain import SCALARS, parts_of
-from raytx.orchestrator.values.value_types import packed_natively
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.values.boxes import unboxed
+from raytx.values.comparison import fields_of, is_record
+from raytx.values.plain import SCALARS, parts_of
+from raytx.values.value_types import packed_natively
+from raytx.wire.step_names import StepKind
 
 _CONTAINERS: Final = (dict, list, set, tuple, bytearray)
 _OWN_MODULES: Final = (__name__, State.__module__, Mapping.__module__)

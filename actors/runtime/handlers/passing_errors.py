@@ -4,9 +4,9 @@ import re
 from typing import Final
 
 from raytx.actors.runtime.steps import ledger
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.wire.messages import Command, Reply, Status
-from raytx.orchestrator.wire.reasons import Reason
+from raytx.errors import ErrorCode, IndefiniteError
+from raytx.wire.messages import Command, Reply, Status
+from raytx.wire.reasons import Reason
 
 # Libraries and apps share no classes for these errors, so only names and texts identify them.
 _PASSING: Final = re.compile(

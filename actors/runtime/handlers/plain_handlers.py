@@ -6,12 +6,12 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.definitions.no_result import NoResult
-from raytx.orchestrator.values.boxes import Box, unboxed
-from raytx.orchestrator.values.codec import Codec
-from raytx.orchestrator.values.parameters import Parameters
-from raytx.orchestrator.values.readers import describe
+from raytx.app_code.user_code import location_of
+from raytx.definitions.no_result import NoResult
+from raytx.values.boxes import Box, unboxed
+from raytx.values.codec import Codec
+from raytx.values.parameters import Parameters
+from raytx.values.readers import describe
 
 Handler = Callable[..., Any]
 

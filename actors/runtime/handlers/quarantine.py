@@ -27,9 +27,9 @@ import msgspec
 from raytx.actors.runtime.handlers import suspects
 from raytx.actors.runtime.handlers.suspects import Mark, Suspects
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.app_code.user_code import is_app_error
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.messages import Command, QueryRequest
+from raytx.app_code.user_code import is_app_error
+from raytx.telemetry.event_log import log_event
+from raytx.wire.messages import Command, QueryRequest
 
 # Each slot starts with one byte that gives the length of the slot's content, or 0 for an empty
 # slot. The first slot holds the id of the deployment's run.

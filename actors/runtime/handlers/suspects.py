@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.ids import began_ms_of, kept_from_ms
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.errors import ErrorCode
+from raytx.telemetry.event_log import log_event
+from raytx.wire.ids import began_ms_of, kept_from_ms
+from raytx.wire.messages import Command, Kind, Reply, Status
 
 CRASHES_MAX: Final = 3
 SUSPECTS: Final = "suspects"

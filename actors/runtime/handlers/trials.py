@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
-from raytx.orchestrator.wire.messages import Command, Kind, Status
-from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
+from raytx.wire.messages import Command, Kind, Status
+from raytx.wire.step_names import BUILT_IN, StepKind
 
 # The others go on if no suspect has had a message under way for this long.
 QUIET_S: Final = 2.0

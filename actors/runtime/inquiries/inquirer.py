@@ -15,9 +15,9 @@ from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.messages import CommandBatch
+from raytx.errors import IndefiniteError
+from raytx.telemetry.event_log import log_event
+from raytx.wire.messages import CommandBatch
 
 # The maximum number of rows in one call to the shards.
 INQUIRIES_MAX = 256

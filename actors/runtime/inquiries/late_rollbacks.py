@@ -20,11 +20,11 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.shared_policy import late_requests
-from raytx.orchestrator.shared_policy.late_requests import LateRollback
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.messages import Command, Inquiry, Kind
+from raytx.errors import IndefiniteError
+from raytx.shared_policy import late_requests
+from raytx.shared_policy.late_requests import LateRollback
+from raytx.telemetry.event_log import log_event
+from raytx.wire.messages import Command, Inquiry, Kind
 
 LOOK_EVERY_S = 1.0
 

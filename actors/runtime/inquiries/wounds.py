@@ -11,10 +11,10 @@ from typing import Any
 
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.metrics import ServiceMeter
-from raytx.orchestrator.rpc.transport import RemoteOwners
-from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.wire.messages import CommandBatch, Inquiry
-from raytx.orchestrator.wire.statuses import LockWaitReport
+from raytx.rpc.transport import RemoteOwners
+from raytx.storage.writer_thread import Writer
+from raytx.wire.messages import CommandBatch, Inquiry
+from raytx.wire.statuses import LockWaitReport
 
 # The status lists at most this many steps that wait for a lock.
 WAITS_SHOWN_MAX = 100

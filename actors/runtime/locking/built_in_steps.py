@@ -13,9 +13,9 @@ from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.locks import LockRow, LockTable
 from raytx.actors.runtime.steps.stored_form import completed, split
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import NO_FIELDS, Command, Kind
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.errors import ErrorCode
+from raytx.wire.messages import NO_FIELDS, Command, Kind
+from raytx.wire.step_names import StepKind
 
 
 class StoredHolds:

@@ -10,9 +10,9 @@ from operator import attrgetter
 
 from raytx.actors.runtime.handler_state.quantities import shown
 from raytx.actors.runtime.steps.locks import NOTHING, Blocker, Entry, LockTable
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import Inquiry
-from raytx.orchestrator.wire.statuses import LockWaitReport, OwnLockWait
+from raytx.wire.ids import partition_of
+from raytx.wire.messages import Inquiry
+from raytx.wire.statuses import LockWaitReport, OwnLockWait
 
 
 class Contests:

@@ -48,19 +48,14 @@ from raytx.actors.runtime.steps.locks import (
     Writes,
     covers,
 )
-from raytx.orchestrator.app_code.cpu_limit import CpuLimit
-from raytx.orchestrator.app_code.time_limit import SPECULATION_S_MAX, TookTooLongError
-from raytx.orchestrator.app_code.user_code import is_app_error
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import (
-    CARRIED_BYTES_MAX,
-    HOLD_BYTES_MAX,
-    LOCK_KEYS_MAX,
-    LOCK_ROW_BYTES_MAX,
-)
-from raytx.orchestrator.storage.tables import key_range
-from raytx.orchestrator.wire.messages import Caution, Command, LockWait
-from raytx.orchestrator.wire.step_names import BUILT_IN
+from raytx.app_code.cpu_limit import CpuLimit
+from raytx.app_code.time_limit import SPECULATION_S_MAX, TookTooLongError
+from raytx.app_code.user_code import is_app_error
+from raytx.errors import ErrorCode
+from raytx.limits import CARRIED_BYTES_MAX, HOLD_BYTES_MAX, LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
+from raytx.storage.tables import key_range
+from raytx.wire.messages import Caution, Command, LockWait
+from raytx.wire.step_names import BUILT_IN
 
 _STRICT = Caution.STRICT
 _encode = msgspec.msgpack.Encoder().encode

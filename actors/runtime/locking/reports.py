@@ -11,10 +11,10 @@ from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.locks import LockTable
 from raytx.actors.runtime.steps.work import Handled
 from raytx.actors.runtime.stored_state.store_reader import lock_modes
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import LockWait
-from raytx.orchestrator.wire.statuses import CarriedLock, HoldReport
-from raytx.orchestrator.wire.step_names import BUILT_IN
+from raytx.errors import ErrorCode
+from raytx.wire.messages import LockWait
+from raytx.wire.statuses import CarriedLock, HoldReport
+from raytx.wire.step_names import BUILT_IN
 
 # The status lists at most this many carried rows, the oldest first, and this many keys of each.
 ROWS_SHOWN_MAX: Final = 200

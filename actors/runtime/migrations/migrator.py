@@ -23,20 +23,14 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store, lock_columns
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
-from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
-from raytx.orchestrator.storage.tables import (
-    ALL_ROWS,
-    STATE_MIGRATIONS,
-    Columns,
-    ServiceChanges,
-    StoreFullError,
-)
-from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import (
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
+from raytx.storage.sqlite.scratch import ScratchStore
+from raytx.storage.tables import ALL_ROWS, STATE_MIGRATIONS, Columns, ServiceChanges, StoreFullError
+from raytx.storage.writer_thread import Writer
+from raytx.telemetry.event_log import log_event
+from raytx.wire.ids import partition_of
+from raytx.wire.messages import (
     EXECUTIONS_PER_WAKE,
     Command,
     CommandBatch,
@@ -46,8 +40,8 @@ from raytx.orchestrator.wire.messages import (
     Position,
     first_execution,
 )
-from raytx.orchestrator.wire.records import NO_PART, FlowRecords
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.records import NO_PART, FlowRecords
+from raytx.wire.step_names import StepKind
 
 LOG_EVERY_S: Final = 5.0
 HOLDERS_PER_CALL: Final = 500

@@ -23,14 +23,14 @@ from raytx.actors.runtime.migrations.migration_identity import (
 )
 from raytx.actors.runtime.steps.locks import Writes
 from raytx.actors.runtime.stored_state.store import value_crc
-from raytx.orchestrator.app_code import user_code
-from raytx.orchestrator.app_code.user_code import ContextMaker
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
-from raytx.orchestrator.storage.tables import Columns
-from raytx.orchestrator.values.annotations import signature_of
-from raytx.orchestrator.values.redaction import redact
+from raytx.app_code import user_code
+from raytx.app_code.user_code import ContextMaker
+from raytx.errors import DefiniteError, ErrorCode, config_error
+from raytx.limits import clipped
+from raytx.storage.sqlite.scratch import ScratchStore
+from raytx.storage.tables import Columns
+from raytx.values.annotations import signature_of
+from raytx.values.redaction import redact
 
 StateMigration = Callable[[str, Any], Mapping[str, Any]]
 # A callback that receives a description of the work so far.

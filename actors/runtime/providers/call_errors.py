@@ -13,11 +13,11 @@ from urllib.error import URLError
 
 from raytx.actors.runtime.handlers.passing_errors import reason_of
 from raytx.actors.runtime.providers.rate_limits import PAUSE_MS_DEFAULT, RateLimited
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import PROVIDER_IS_BUSY, PROVIDER_IS_DOWN, PROVIDER_REPLAYS
-from raytx.orchestrator.rpc.http_connections import HttpAnswer
-from raytx.orchestrator.wire.reasons import Reason
+from raytx.app_code.user_code import describe_failure
+from raytx.limits import clipped
+from raytx.retry import PROVIDER_IS_BUSY, PROVIDER_IS_DOWN, PROVIDER_REPLAYS
+from raytx.rpc.http_connections import HttpAnswer
+from raytx.wire.reasons import Reason
 
 _UNREACHABLE: Final = (ConnectionError, TimeoutError, socket.gaierror)
 # The base classes of clients' connection errors.

@@ -13,9 +13,9 @@ from typing import Final
 from raytx.actors.runtime.providers.call_queues import Claim
 from raytx.actors.runtime.providers.thread_jobs import ThreadJobs, prepare_has_threads
 from raytx.actors.runtime.steps.ledger import Key
-from raytx.orchestrator.retry import GIVE_SDK_TIMEOUT
-from raytx.orchestrator.shared_policy.late_requests import LATE_MS_MAX
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.retry import GIVE_SDK_TIMEOUT
+from raytx.shared_policy.late_requests import LATE_MS_MAX
+from raytx.telemetry.event_log import log_event
 
 # The limit on a step's slots, and on the hung calls of each of its handlers.
 PER_STEP_MAX: Final = 2

@@ -13,9 +13,9 @@ from raytx.actors.runtime.providers.sent_requests import SentRequests
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import NOT_CALLED, REPORT_AFTER_MS, UNASKED, Work
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import AWAITS_TURN
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.errors import ErrorCode
+from raytx.retry import AWAITS_TURN
+from raytx.wire.messages import Command, Kind, Reply, Status
 
 FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 

@@ -12,15 +12,10 @@ from raytx.actors.runtime.providers.call_errors import (
     members_of,
 )
 from raytx.actors.runtime.providers.rate_limits import RateLimit
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.shared_policy.circuit_breaker import (
-    PROBES,
-    QUIET_PROBES,
-    Breaker,
-    BreakerState,
-)
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.statuses import BreakerReport
+from raytx.definitions.settings import BreakerPolicy
+from raytx.shared_policy.circuit_breaker import PROBES, QUIET_PROBES, Breaker, BreakerState
+from raytx.telemetry.event_log import log_event
+from raytx.wire.statuses import BreakerReport
 
 # The maximum number of failing transactions to remember.
 FAILING_MAX = 65_536

@@ -10,8 +10,8 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from raytx.orchestrator.errors import ErrorCode, WrongValueError
-from raytx.orchestrator.retry import RETRY_AFTER_MS_MAX
+from raytx.errors import ErrorCode, WrongValueError
+from raytx.retry import RETRY_AFTER_MS_MAX
 
 # The delay after a provider has rejected a call as one too many, without naming a delay.
 PAUSE_MS_DEFAULT: Final = 1_000

@@ -9,7 +9,7 @@ from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.providers.call_errors import Delay
 from raytx.actors.runtime.providers.call_queues import CallQueues
 from raytx.actors.runtime.steps.ledger import Key
-from raytx.orchestrator.retry import RetryPolicy
+from raytx.retry import RetryPolicy
 
 # A step waits this much longer than the provider has asked, so that the retries spread out.
 BACKOFF: Final = RetryPolicy(backoff_ms=1_000, backoff_ms_max=60_000)

@@ -26,10 +26,10 @@ from raytx.actors.runtime.handlers.handler_threads import (
 )
 from raytx.actors.runtime.providers.sent_requests import follow, unwatched
 from raytx.actors.runtime.steps.ledger import Key
+from raytx.app_code.user_code import app_line
 from raytx.lending.concurrency.forks import after_fork
 from raytx.lending.concurrency.thread_stacks import stack_of
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.wire.messages import Command, Kind
 
 # A job counts as queued once it has waited this long for a thread of the default executor.
 QUEUED_S_MIN = 1.0

@@ -13,15 +13,15 @@ from raytx.actors.runtime.handlers import binding
 from raytx.actors.runtime.handlers.invocation import describe_raised
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box, spread
-from raytx.orchestrator.app_code import user_code
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
-from raytx.orchestrator.storage.tables import StoreError, SupersededError
-from raytx.orchestrator.values.boxes import unboxed
-from raytx.orchestrator.values.codec import Codec, codec_of
-from raytx.orchestrator.values.named_tuples import ARGUMENTS
-from raytx.orchestrator.values.readers import misfit
-from raytx.orchestrator.values.redaction import redact
+from raytx.app_code import user_code
+from raytx.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.limits import RESULT_BYTES_MAX, clipped
+from raytx.storage.tables import StoreError, SupersededError
+from raytx.values.boxes import unboxed
+from raytx.values.codec import Codec, codec_of
+from raytx.values.named_tuples import ARGUMENTS
+from raytx.values.readers import misfit
+from raytx.values.redaction import redact
 
 
 # Such a method may be only a helper, so tokens and checks must ask for it by name.

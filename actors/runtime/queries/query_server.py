@@ -15,12 +15,12 @@ from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine, mark_
 from raytx.actors.runtime.queries.query import Query, find_query
 from raytx.actors.runtime.queries.views import View
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.app_code.cpu_limit import thread_limit
-from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
-from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.wire.messages import Position, QueryReply, QueryRequest
+from raytx.app_code.cpu_limit import thread_limit
+from raytx.app_code.user_code import location_of
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.rpc.batching import BATCH_BYTES_MAX
+from raytx.storage.writer_thread import Writer
+from raytx.wire.messages import Position, QueryReply, QueryRequest
 
 # The maximum number of queued queries, across all clients.
 WAITING_MAX = 10_000

@@ -15,12 +15,12 @@ from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.stored_form import completed
 from raytx.actors.runtime.stored_state.store import decode_lock, lock_of, row_of
 from raytx.actors.runtime.stored_state.store_reader import checked_items
-from raytx.orchestrator.app_code.user_code import context_maker
-from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
-from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
-from raytx.orchestrator.storage.tables import ANY_LENGTH, Columns, StoreSnapshot
-from raytx.orchestrator.storage.vote_rows import StoredVotes
-from raytx.orchestrator.wire.messages import Command, Committing, Kind
+from raytx.app_code.user_code import context_maker
+from raytx.storage.sql_tables import load_lock_rows, scan_state
+from raytx.storage.sqlite.scratch import ScratchStore
+from raytx.storage.tables import ANY_LENGTH, Columns, StoreSnapshot
+from raytx.storage.vote_rows import StoredVotes
+from raytx.wire.messages import Command, Committing, Kind
 
 _PUT = "INSERT OR REPLACE INTO state (key, value) VALUES (?, ?)"
 # As in a snapshot's view, rollbacks run first and newest first, and commits run oldest first.

@@ -20,10 +20,10 @@ from raytx.actors.runtime.steps.changes import decided_writes
 from raytx.actors.runtime.steps.ledger import Key, Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.app_code.user_code import context_maker, is_app_error
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, Kind, Position
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.app_code.user_code import context_maker, is_app_error
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.wire.messages import Command, CommandBatch, Committing, Kind, Position
+from raytx.wire.step_names import StepKind
 
 # How far back the undo log reaches.
 UNDO_MS: Final = 2_000

@@ -17,18 +17,14 @@ from raytx.actors.runtime.queries.query_server import QUERY_S_MAX
 from raytx.actors.runtime.steps.ledger import Key, Retention, answer
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.app_sql import (
-    Timeouts,
-    TransactionLostError,
-    TransactionMisusedError,
-)
-from raytx.orchestrator.storage.postgres.app_tables import AppTables
-from raytx.orchestrator.storage.postgres.app_transaction import AppTransaction, is_conflict
-from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
-from raytx.orchestrator.wire.messages import Reply
+from raytx.app_code.user_code import describe_failure
+from raytx.definitions.service_kind import ServiceKind
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.app_sql import Timeouts, TransactionLostError, TransactionMisusedError
+from raytx.storage.postgres.app_tables import AppTables
+from raytx.storage.postgres.app_transaction import AppTransaction, is_conflict
+from raytx.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
+from raytx.wire.messages import Reply
 
 # After a lock timeout, steps do not wait for locks for this many times `lock_timeout_ms`.
 NO_WAIT_FACTOR: Final = 10

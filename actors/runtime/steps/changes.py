@@ -18,9 +18,9 @@ from raytx.actors.runtime.steps.locks import (
     covers,
     net_of,
 )
-from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import Command, Committing, Kind
-from raytx.orchestrator.wire.step_names import BUILT_IN, HOLD
+from raytx.wire.ids import begin_order
+from raytx.wire.messages import Command, Committing, Kind
+from raytx.wire.step_names import BUILT_IN, HOLD
 
 Read = Callable[[str], bytes | None]
 

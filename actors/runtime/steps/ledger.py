@@ -11,12 +11,12 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.values.codec import plain_result
-from raytx.orchestrator.values.value_types import BEGINS_EXACT
-from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of, kept_from_ms
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.wire.step_names import StepKind, kind_of
+from raytx.errors import ErrorCode
+from raytx.values.codec import plain_result
+from raytx.values.value_types import BEGINS_EXACT
+from raytx.wire.ids import began_ms_of, fingerprint_of, kept_from_ms
+from raytx.wire.messages import Command, Kind, Reply, Status
+from raytx.wire.step_names import StepKind, kind_of
 
 # A step's key: the transaction id and the step name.
 Key = tuple[str, str]

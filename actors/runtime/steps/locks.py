@@ -28,9 +28,9 @@ from raytx.actors.runtime.handler_state.holds import Holds
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.steps.escrow import NO_STAKE, Amounts, Escrow, KeyUse, Stake
 from raytx.actors.runtime.steps.ledger import Key, Row
-from raytx.orchestrator.wire.ids import began_ms_of, begin_order
-from raytx.orchestrator.wire.messages import Caution, LockWait
-from raytx.orchestrator.wire.step_names import HOLD
+from raytx.wire.ids import began_ms_of, begin_order
+from raytx.wire.messages import Caution, LockWait
+from raytx.wire.step_names import HOLD
 
 SHARED: Final = 1
 EXCLUSIVE: Final = 3

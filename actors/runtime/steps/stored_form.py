@@ -12,7 +12,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from raytx.actors.runtime.steps.locks import LockRow, net_of
-from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
+from raytx.wire.step_names import BUILT_IN, StepKind
 
 
 def split(hold: LockRow) -> list[LockRow]:

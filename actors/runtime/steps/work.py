@@ -10,7 +10,7 @@ import msgspec
 
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.steps.locks import LockRow
-from raytx.orchestrator.wire.messages import Command, Kind, Reply
+from raytx.wire.messages import Command, Kind, Reply
 
 # These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE = Kind.PREPARE

@@ -3,8 +3,8 @@
 from raytx.actors.runtime.batches.unsynced import is_lost
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.stored_state.store import Store, decode_lock
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.wire.log_messages import RedoReply
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.wire.log_messages import RedoReply
 
 
 def locked_steps(store: Store) -> list[Key]:

@@ -23,9 +23,9 @@ from raytx.actors.runtime.handler_state.state import Items, paged
 from raytx.actors.runtime.steps.ledger import Key, Retention, Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.steps.stored_form import completed
-from raytx.orchestrator.shared_policy.late_requests import LateRollback
-from raytx.orchestrator.shared_policy.provider_keys import CallNote
-from raytx.orchestrator.storage.tables import (
+from raytx.shared_policy.late_requests import LateRollback
+from raytx.shared_policy.provider_keys import CallNote
+from raytx.storage.tables import (
     ALL_ROWS,
     Columns,
     ServiceChanges,
@@ -34,8 +34,8 @@ from raytx.orchestrator.storage.tables import (
     is_whole_lock,
     lock_row,
 )
-from raytx.orchestrator.wire.ids import began_ms_of, kept_from_ms
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.ids import began_ms_of, kept_from_ms
+from raytx.wire.messages import Kind
 
 # The size limits of the caches.
 STATE_ENTRIES_MAX = 50_000

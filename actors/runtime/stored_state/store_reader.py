@@ -16,21 +16,15 @@ from raytx.actors.runtime.handler_state.state import QueryState, State, paged
 from raytx.actors.runtime.steps.ledger import Row, RowState
 from raytx.actors.runtime.steps.locks import EXCLUSIVE, INSERT, SHARED, LockRow, LockTable
 from raytx.actors.runtime.stored_state.store import intact_locks, lock_of, row_of, value_crc
-from raytx.orchestrator.application.participant import (
-    LedgerRow,
-    LockedStep,
-    Payloads,
-    ServiceAudit,
-    StepState,
-)
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, StoreError, StoreSnapshot
-from raytx.orchestrator.values.notes import decode_with_types
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.values.value_types import has_notes
-from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.step_names import BUILT_IN, kind_of
+from raytx.application.participant import LedgerRow, LockedStep, Payloads, ServiceAudit, StepState
+from raytx.definitions.definition import decode_plain
+from raytx.storage.sql_tables import load_lock_rows, scan_state
+from raytx.storage.tables import LEDGER_COLUMNS, PURGED, StoreError, StoreSnapshot
+from raytx.values.notes import decode_with_types
+from raytx.values.redaction import redact
+from raytx.values.value_types import has_notes
+from raytx.wire.erasure import ERASED
+from raytx.wire.step_names import BUILT_IN, kind_of
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
 _REQUEST = LEDGER_COLUMNS.split(", ").index("request")

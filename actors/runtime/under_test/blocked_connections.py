@@ -21,9 +21,9 @@ from threading import get_ident
 from typing import Any
 from weakref import WeakSet
 
+from raytx.errors import OutsideCall
 from raytx.lending import patches
 from raytx.lending.audit_events import listen_to
-from raytx.orchestrator.errors import OutsideCall
 
 # The standard library's audit events for operations that reach another process or machine.
 _OUTSIDE = frozenset(

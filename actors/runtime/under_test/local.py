@@ -26,8 +26,8 @@ from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store, lock_of
 from raytx.actors.runtime.stored_state.store_reader import ledger_row, locked_steps
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
-from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, is_app_error
-from raytx.orchestrator.application.participant import (
+from raytx.app_code.user_code import describe_failure, fresh_context, is_app_error
+from raytx.application.participant import (
     HandlerCall,
     LedgerRow,
     LockedStep,
@@ -36,12 +36,12 @@ from raytx.orchestrator.application.participant import (
     StepState,
     Watch,
 )
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.memory import service_tables
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables, ServiceContents
-from raytx.orchestrator.storage.tables import PURGED
-from raytx.orchestrator.wire.messages import (
+from raytx.errors import ErrorCode
+from raytx.storage.memory import service_tables
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables, ServiceContents
+from raytx.storage.tables import PURGED
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -50,8 +50,8 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import encode
-from raytx.orchestrator.wire.step_names import BUILT_IN, kind_of
+from raytx.wire.records import encode
+from raytx.wire.step_names import BUILT_IN, kind_of
 
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 # The state names, indexed by value, which is faster than reading each member's `name`.

@@ -8,8 +8,8 @@ from typing import Final
 import msgspec
 
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.wire.runs import of_start
+from raytx.definitions.settings import FaultSettings
+from raytx.wire.runs import of_start
 
 _SWITCHED_FAULTS: Final = "switched_faults"
 

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from raytx.actors.runtime.handlers.handler_threads import HANDLER_THREADS
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
+from raytx.application.app_loop import as_running
 from raytx.lending.concurrency.daemon_pool import settle
-from raytx.orchestrator.application.app_loop import as_running
 
 # A handler that has not given way after this time probably needs a lock of the other one.
 TURN_S_MAX: Final = 1.0

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from raytx.definitions.definition import BuilderError
+from raytx.errors import ErrorCode
+from raytx.limits import clipped
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.turns import Hurrying
 from raytx.orchestrator.core.core_call import CoreCall
@@ -20,13 +23,10 @@ from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import BuilderError
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import REMIND_MS, RETRY_AFTER_MS_MAX
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.step_names import AT_TURNS, StepKind
+from raytx.retry import REMIND_MS, RETRY_AFTER_MS_MAX
+from raytx.wire.messages import Kind, Reply, Status
+from raytx.wire.reasons import Reason
+from raytx.wire.step_names import AT_TURNS, StepKind
 
 # The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
 BACKLOG_REMINDERS_PER_S = 50

@@ -10,11 +10,11 @@ from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.core.state.urgency import urgency_of
-from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
-from raytx.orchestrator.wire.messages import NO_CALL, CallTerms, Command, Kind, LockTerms, SqlTerms
-from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.direct_steps import Direct, DirectTerms
+from raytx.wire.messages import NO_CALL, CallTerms, Command, Kind, LockTerms, SqlTerms
+from raytx.wire.receipt_names import OrderName
+from raytx.wire.records import StoredTransaction
+from raytx.wire.step_names import StepKind
 
 
 def command_of(

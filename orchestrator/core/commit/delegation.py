@@ -21,7 +21,7 @@ from raytx.orchestrator.core.state.snapshots import step_facts
 from raytx.orchestrator.core.state.states import Phase, StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.wire.messages import Reply, Status
 
 
 @dataclass(eq=False)

@@ -19,10 +19,10 @@ from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction, fate_of
-from raytx.orchestrator.wire.direct_steps import Direct
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import Decided
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.direct_steps import Direct
+from raytx.wire.messages import Kind
+from raytx.wire.records import Decided
+from raytx.wire.step_names import StepKind
 
 
 @dataclass

@@ -9,22 +9,16 @@ from __future__ import annotations
 from itertools import filterfalse
 from typing import Any
 
-from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, SPECULATION_S_MAX, TookTooLongError
-from raytx.orchestrator.app_code.user_code import ContextMaker
+from raytx.app_code.time_limit import CALL_S_MAX, SPECULATION_S_MAX, TookTooLongError
+from raytx.app_code.user_code import ContextMaker
+from raytx.definitions.definition import AbortReason, BuilderError, Context, Step, decode_plain
+from raytx.errors import DefiniteError
+from raytx.limits import REQUEST_BYTES_MAX
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.locks.chains import may_be_misled
 from raytx.orchestrator.core.state.step_progress import AnyStep
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import (
-    AbortReason,
-    BuilderError,
-    Context,
-    Step,
-    decode_plain,
-)
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.limits import REQUEST_BYTES_MAX
-from raytx.orchestrator.wire.replacements import plain_name
+from raytx.wire.replacements import plain_name
 
 
 class MisledError(Exception):

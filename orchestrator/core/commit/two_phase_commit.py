@@ -34,8 +34,8 @@ from raytx.orchestrator.core.state.snapshots import step_facts
 from raytx.orchestrator.core.state.states import Phase, RunEvent, RunState
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.wire.messages import Kind, Reply, Status
+from raytx.wire.records import TransactionState
 
 # Every message needs these enum members, and looking one up costs as much as a function call. They
 # are therefore bound to globals, here and in other modules of the core.

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
@@ -29,9 +30,8 @@ from raytx.orchestrator.core.state.snapshots import (
 from raytx.orchestrator.core.state.states import StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Reply, Status
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.wire.messages import Reply, Status
+from raytx.wire.records import TransactionState
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING = TransactionState.PREPARING

@@ -25,7 +25,7 @@ from raytx.orchestrator.core.state.snapshots import step_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.records import UNANSWERED, Staged
+from raytx.wire.records import UNANSWERED, Staged
 
 # How long a flow stays awake to wait for the rollbacks of its abandoned steps.
 ROLLBACK_WAIT_MS = 1_000

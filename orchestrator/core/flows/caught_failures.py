@@ -6,8 +6,8 @@ raises an error that no clause can name. If that changes nothing, the failure ha
 
 from collections.abc import Callable
 
+from raytx.definitions.asked import FlowStep
 from raytx.orchestrator.core.flows.moves import Fail, swallowed_failure
-from raytx.orchestrator.definitions.asked import FlowStep
 
 
 class CaughtFailures:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from raytx.definitions.definition import Definition
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.effects import ReplyTo
@@ -18,17 +19,16 @@ from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.snapshots import first_failing, order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.values.added_fields import lost_field
-from raytx.orchestrator.wire.messages import (
+from raytx.values.added_fields import lost_field
+from raytx.wire.messages import (
     ChildTerms,
     OutcomeMessage,
     OutcomeStatus,
     SubflowCall,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import Begun
-from raytx.orchestrator.wire.subflows import ChildState, labels_of
+from raytx.wire.records import Begun
+from raytx.wire.subflows import ChildState, labels_of
 
 
 @dataclass(eq=False)

@@ -25,7 +25,7 @@ from raytx.orchestrator.core.locks.locking_steps import execution_of
 from raytx.orchestrator.core.policy import isolation
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.records import FlowEnd, Staged, StepAnswer
+from raytx.wire.records import FlowEnd, Staged, StepAnswer
 
 
 class FinalVotes:

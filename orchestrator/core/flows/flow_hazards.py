@@ -9,14 +9,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import cast
 
+from raytx.app_code.user_code import location_of
+from raytx.definitions.flow import Flow
+from raytx.definitions.no_result import NoResult, NotYet
+from raytx.errors import ErrorCode
 from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, is_refusal
-from raytx.orchestrator.app_code.user_code import location_of
+from raytx.limits import MESSAGE_CHARS_MAX, clipped
 from raytx.orchestrator.core.flows.moves import RAISE_ABORT, WAIT_INSTEAD, Fail
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.no_result import NoResult, NotYet
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import MESSAGE_CHARS_MAX, clipped
 
 _MISTAKE = ErrorCode.SERVICE_DEFINITION
 # This leaves room for the flow's line, and for the name to allow.

@@ -6,6 +6,7 @@ Only state in raytx can be held, so a flow without such state passes through her
 
 from __future__ import annotations
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.flows.abandoned_steps import AbandonedSteps
 from raytx.orchestrator.core.flows.final_votes import resume_with
@@ -21,9 +22,8 @@ from raytx.orchestrator.core.state.driver import HoldDriver
 from raytx.orchestrator.core.state.hold_waits import HeirWait, HoldWait
 from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.records import UNANSWERED, Part, Staged, StepAnswer
-from raytx.orchestrator.wire.replacements import plain_name
+from raytx.wire.records import UNANSWERED, Part, Staged, StepAnswer
+from raytx.wire.replacements import plain_name
 
 
 class FlowHolds(HoldDriver[Transaction]):

@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.policy.pivots import Protection, protection_of
-from raytx.orchestrator.wire.records import FlowEnd, LoggedStep, Staged, StepAnswer
+from raytx.wire.records import FlowEnd, LoggedStep, Staged, StepAnswer
 
 
 class Pivots(msgspec.Struct, eq=False):

@@ -16,22 +16,22 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.app_code.coroutines import CallSite, NoEventLoop
-from raytx.orchestrator.app_code.user_code import location_of
+from raytx.app_code.coroutines import CallSite, NoEventLoop
+from raytx.app_code.user_code import location_of
+from raytx.definitions.asked import Ask, Asked, FlowStep, WaitFor
+from raytx.definitions.flow import Flow
+from raytx.errors import ErrorCode
+from raytx.limits import clipped
 from raytx.orchestrator.core.flows.moves import Fail, failure_of, steps_text, wait_text
 from raytx.orchestrator.core.flows.parts import Parts, identity_of
 from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, has_open_call
-from raytx.orchestrator.definitions.asked import Ask, Asked, FlowStep, WaitFor
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.shared_policy.call_budget import pinned_count
-from raytx.orchestrator.values.added_fields import extends_any
-from raytx.orchestrator.values.plain import encode_unchecked
-from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import LoggedStep, Signalled, Staged
-from raytx.orchestrator.wire.replacements import unused_name
+from raytx.shared_policy.call_budget import pinned_count
+from raytx.values.added_fields import extends_any
+from raytx.values.plain import encode_unchecked
+from raytx.wire.ids import fingerprint_of
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import LoggedStep, Signalled, Staged
+from raytx.wire.replacements import unused_name
 
 EventId = tuple[str, str]
 

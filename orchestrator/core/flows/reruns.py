@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from raytx.definitions.asked import FlowStep
+from raytx.definitions.definition import Step
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.flows.final_votes import resume
 from raytx.orchestrator.core.flows.moves import Fail, Next, Send
@@ -21,11 +23,9 @@ from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.snapshots import first_failing
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.records import Staged, StepAnswer
-from raytx.orchestrator.wire.subflows import earlier_keys
+from raytx.wire.reasons import Reason
+from raytx.wire.records import Staged, StepAnswer
+from raytx.wire.subflows import earlier_keys
 
 
 class Reruns:

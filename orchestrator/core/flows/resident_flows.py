@@ -11,9 +11,9 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.wire import trace_context
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.records import Begun, FlowRecords
+from raytx.wire import trace_context
+from raytx.wire.ids import partition_of
+from raytx.wire.records import Begun, FlowRecords
 
 # Flows with fewer stages are not cached, because they are cheap to replay.
 STAGES_MIN = 8

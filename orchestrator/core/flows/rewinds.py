@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 
-from raytx.orchestrator.shared_policy.call_budget import count_to_wait
-from raytx.orchestrator.wire.records import FlowRecords, LoggedStep, Staged
+from raytx.shared_policy.call_budget import count_to_wait
+from raytx.wire.records import FlowRecords, LoggedStep, Staged
 
 
 class RewindPlan(NamedTuple):

@@ -17,29 +17,29 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.core.core_call import CoreCall
-from raytx.orchestrator.core.effects import NOT_THE_OWNER, Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.core.recovery.operator_actions import WHO_CHARS_MAX
-from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import Definition, decode_plain
-from raytx.orchestrator.definitions.event import Event, check_item, encode_again
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.limits import (
+from raytx.definitions.definition import Definition, decode_plain
+from raytx.definitions.event import Event, check_item, encode_again
+from raytx.definitions.flow import Flow
+from raytx.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.limits import (
     ECHO_CHARS_MAX,
     EVENT_BYTES_MAX,
     FLOW_BYTES_MAX,
     clipped,
     escape_control_characters,
 )
-from raytx.orchestrator.values.added_fields import extends
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.notes import same_content, without_notes
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import NO_FIELDS, SignalRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, StoredTransaction
-from raytx.orchestrator.wire.step_names import END_OF_SERIES
+from raytx.orchestrator.core.core_call import CoreCall
+from raytx.orchestrator.core.effects import NOT_THE_OWNER, Lookup, ReplyTo, Subscriber
+from raytx.orchestrator.core.recovery.operator_actions import WHO_CHARS_MAX
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.values.added_fields import extends
+from raytx.values.codec import codec_of
+from raytx.values.notes import same_content, without_notes
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import NO_FIELDS, SignalRequest
+from raytx.wire.records import Begun, Decided, Decision, Signalled, StoredTransaction
+from raytx.wire.step_names import END_OF_SERIES
 
 # After an event has been held this long, the shard asks the sender to resend it. This avoids
 # holding events for senders that have disconnected.

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from operator import attrgetter
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.flows.moves import Fail
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.records import UNANSWERED, StepAnswer
+from raytx.wire.reasons import Reason
+from raytx.wire.records import UNANSWERED, StepAnswer
 
 NOT_NEEDED = "another step in the same gather failed first"
 # Return the state of a transaction that is known to be a flow.

@@ -22,8 +22,8 @@ from raytx.orchestrator.core.policy import isolation
 from raytx.orchestrator.core.policy.failures import STEP_TIMEOUTS
 from raytx.orchestrator.core.state.states import Phase, StepEvent
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.records import UNANSWERED, StepAnswer
+from raytx.wire.ids import fingerprint_of
+from raytx.wire.records import UNANSWERED, StepAnswer
 
 # How long to wait for a failed step's siblings before the function sees the failure.
 SIBLINGS_WAIT_MS = 1_000

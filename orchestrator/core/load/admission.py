@@ -7,14 +7,14 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, Definition, newest
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.values.labels import Labels
-from raytx.orchestrator.values.plain import decode_plain
-from raytx.orchestrator.wire import trace_context
-from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
-from raytx.orchestrator.wire.messages import SubmitRequest
+from raytx.definitions.definition import DEADLINE_MS_MAX, Definition, newest
+from raytx.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.limits import ECHO_CHARS_MAX, clipped
+from raytx.values.labels import Labels
+from raytx.values.plain import decode_plain
+from raytx.wire import trace_context
+from raytx.wire.log_messages import Pause, Pauses, Pin
+from raytx.wire.messages import SubmitRequest
 
 # This retry delay is only a guess, because an operator may end a pause at any time.
 PAUSED_RETRY_MS = 5_000

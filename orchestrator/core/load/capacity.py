@@ -8,7 +8,7 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.load.admission import NO_NEEDS, Needs, retry_after_ms
 from raytx.orchestrator.core.load.service_limits import Overload, ServiceLimits
 from raytx.orchestrator.core.state.open_transactions import PARKED_PER_SLOT, OpenTransactions
-from raytx.orchestrator.wire.messages import Parent, SubmitRequest
+from raytx.wire.messages import Parent, SubmitRequest
 
 _SHARD_IS_FULL: Final = "the shard has reached its limit of open transactions"
 

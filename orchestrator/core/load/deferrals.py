@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raytx.errors import ErrorCode
+from raytx.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.finishing import Finishing
 from raytx.orchestrator.core.core_call import CoreCall
@@ -24,18 +26,9 @@ from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase, Trust
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import FLOW_BYTES_MAX
-from raytx.orchestrator.wire.messages import Reply, Status
-from raytx.orchestrator.wire.records import (
-    Decided,
-    Deferral,
-    FlowEnd,
-    Parked,
-    StepAnswer,
-    TransactionState,
-)
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.messages import Reply, Status
+from raytx.wire.records import Decided, Deferral, FlowEnd, Parked, StepAnswer, TransactionState
+from raytx.wire.step_names import StepKind
 
 # A step that has failed sleeps for one in this many parts of the time since its commit, so that its
 # retries thin out during a long outage, but always within the limits below.

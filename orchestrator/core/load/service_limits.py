@@ -6,16 +6,16 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
+from raytx.definitions.settings import ServiceLimitsPolicy
+from raytx.errors import InvariantViolation
+from raytx.histogram import Histogram
 from raytx.orchestrator.core.effects import LogEvent
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import ServiceLoad, StepProgress
-from raytx.orchestrator.definitions.settings import ServiceLimitsPolicy
-from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.retry import RetryBudget, RetryPolicy, spread_ms
-from raytx.orchestrator.shared_policy.circuit_breaker import Breaker, BreakerState
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.statuses import BreakerReport
+from raytx.retry import RetryBudget, RetryPolicy, spread_ms
+from raytx.shared_policy.circuit_breaker import Breaker, BreakerState
+from raytx.wire.messages import Kind
+from raytx.wire.statuses import BreakerReport
 
 # A reply counts as late after this multiple of the average response time.
 SLOW_FACTOR = 3

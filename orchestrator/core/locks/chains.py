@@ -22,8 +22,8 @@ from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.messages import Caution, Reply, epoch_of_ticket
-from raytx.orchestrator.wire.records import CarriedVotes, Decided, Decision
+from raytx.wire.messages import Caution, Reply, epoch_of_ticket
+from raytx.wire.records import CarriedVotes, Decided, Decision
 
 # How soon to look at a vote again if the shard does not expect to pass one of its conditions soon.
 RECHECK_MS = 50

@@ -10,8 +10,8 @@ from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.core.state.views import failing_prepares
-from raytx.orchestrator.wire.messages import Holder, HolderWait
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.wire.messages import Holder, HolderWait
+from raytx.wire.records import StoredTransaction
 
 
 class Holders:

@@ -16,6 +16,8 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
+from raytx.errors import InvariantViolation
+from raytx.limits import LOCK_MS_MAX
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.locks.chains import Chains
@@ -31,9 +33,7 @@ from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts, ste
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.wire.messages import (
+from raytx.wire.messages import (
     ALL_EXECUTIONS,
     EXECUTIONS_PER_WAKE,
     Caution,
@@ -44,9 +44,9 @@ from raytx.orchestrator.wire.messages import (
     LockWait,
     first_execution,
 )
-from raytx.orchestrator.wire.records import Decided, Part
-from raytx.orchestrator.wire.statuses import LockWaitReport
-from raytx.orchestrator.wire.step_names import seal_name
+from raytx.wire.records import Decided, Part
+from raytx.wire.statuses import LockWaitReport
+from raytx.wire.step_names import seal_name
 
 _NEW = RunState.NEW
 

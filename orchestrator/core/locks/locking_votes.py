@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from raytx.errors import ErrorCode
+from raytx.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.core.commit.decisions import Decisions
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.prepares import Prepares
@@ -24,11 +26,9 @@ from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import CARRIED_BYTES_MAX
-from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import Reply, Status
-from raytx.orchestrator.wire.records import Decided
+from raytx.wire.ids import is_id
+from raytx.wire.messages import Reply, Status
+from raytx.wire.records import Decided
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _YES = Status.YES

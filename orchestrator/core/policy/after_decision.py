@@ -6,10 +6,10 @@ parked. It is then retried slowly, until it succeeds or an operator resolves it.
 
 from typing import Final
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.deadlines import WAIT_MS_MAX
 from raytx.orchestrator.core.policy.facts import StepFacts
 from raytx.orchestrator.core.policy.verdicts import ParkStep, Retry, RuleName
-from raytx.orchestrator.errors import ErrorCode
 
 # A step that is parked with one of these codes is sent only after an operator's retry.
 MANUAL_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER)

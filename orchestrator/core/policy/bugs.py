@@ -3,12 +3,12 @@
 A submitted order aborts. Any other work is parked until a restart, which may bring the fix.
 """
 
+from raytx.errors import ErrorCode
+from raytx.limits import clipped
 from raytx.orchestrator.core.policy.facts import OrderFacts, StepFacts
 from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, ParkStep, RuleName
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.shared_policy.standing import WOKEN_OR_STARTED
-from raytx.orchestrator.wire.messages import Reply
+from raytx.shared_policy.standing import WOKEN_OR_STARTED
+from raytx.wire.messages import Reply
 
 
 def on_error(order: OrderFacts, step: StepFacts, reply: Reply) -> ParkOrder | AbortOrder | None:

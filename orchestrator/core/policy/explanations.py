@@ -1,9 +1,9 @@
 """The messages that explain why a step has failed or is late. Nothing here decides anything."""
 
+from raytx.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.core.policy.facts import StepFacts
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, A_WORKER, LockWait
+from raytx.wire.ids import is_id
+from raytx.wire.messages import A_CONNECTION, A_ROW, A_WORKER, LockWait
 
 
 def describe_unavailable(step: StepFacts) -> str:

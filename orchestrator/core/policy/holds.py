@@ -29,6 +29,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.calls import allows_stepping_aside
 from raytx.orchestrator.core.policy.facts import NEVER_MS, LockFacts, OrderFacts
 from raytx.orchestrator.core.policy.verdicts import (
@@ -43,11 +44,10 @@ from raytx.orchestrator.core.policy.verdicts import (
     RuleName,
     WaitAgain,
 )
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.shared_policy.call_budget import CallBudget
-from raytx.orchestrator.shared_policy.standing import Standing
-from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import Holder, HolderWait
+from raytx.shared_policy.call_budget import CallBudget
+from raytx.shared_policy.standing import Standing
+from raytx.wire.ids import begin_order
+from raytx.wire.messages import Holder, HolderWait
 
 # A fallback is offered after this share of the order's time, which leaves it the rest.
 FALLBACK_PERCENT: Final = 50

@@ -10,7 +10,7 @@ limit, but each may replace a call; see `calls`. A rerun may be more cautious th
 from typing import Final
 
 from raytx.orchestrator.core.policy.verdicts import Rerun, RuleName
-from raytx.orchestrator.wire.messages import Caution
+from raytx.wire.messages import Caution
 
 # A service has changed a vote, and the later steps cannot be corrected without sending them again.
 CHANGED_VOTE: Final = Rerun(RuleName.CHANGED_VOTE)

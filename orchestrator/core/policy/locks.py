@@ -21,14 +21,14 @@ step. Only the `deadlines` free the locks of a frozen order.
 from collections.abc import Iterable
 from typing import Final
 
+from raytx.errors import ErrorCode
+from raytx.limits import LOCK_MS_MAX
 from raytx.orchestrator.core.policy.facts import NEVER_MS, LockFacts, OrderFacts, StepFacts
 from raytx.orchestrator.core.policy.verdicts import FreeLocks, Rerun, RuleName
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.shared_policy.call_budget import CallBudget
-from raytx.orchestrator.shared_policy.services import STANDSTILL_MS
-from raytx.orchestrator.wire.ids import begin_order, is_id
-from raytx.orchestrator.wire.messages import Caution, Inquiry, Waiter
+from raytx.shared_policy.call_budget import CallBudget
+from raytx.shared_policy.services import STANDSTILL_MS
+from raytx.wire.ids import begin_order, is_id
+from raytx.wire.messages import Caution, Inquiry, Waiter
 
 # One timeout may be a lost message, so only a second one is a sign of trouble.
 TIMEOUTS_TO_STALL: Final = 2

@@ -13,6 +13,7 @@ for them. A newcomer would repeat the deadlock.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.facts import NEVER_MS, OrderFacts
 from raytx.orchestrator.core.policy.holds import (
     FALLBACK_MS_MAX,
@@ -30,10 +31,9 @@ from raytx.orchestrator.core.policy.verdicts import (
     ResumeFlow,
     RuleName,
 )
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.shared_policy.call_budget import CallBudget
-from raytx.orchestrator.shared_policy.standing import Standing
-from raytx.orchestrator.wire.messages import Holder
+from raytx.shared_policy.call_budget import CallBudget
+from raytx.shared_policy.standing import Standing
+from raytx.wire.messages import Holder
 
 # Behind a holder that is parked, is failing or has waited, a waiter delays others for this long.
 # Such a holder often ends within that time too, which spares the waiter a charge.

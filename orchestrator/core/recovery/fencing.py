@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from enum import Enum
 
-from raytx.orchestrator.wire.messages import Inquiry
+from raytx.wire.messages import Inquiry
 
 UNKNOWN_MAX = 10_000
 # This delay is longer than any message can be delayed. A participant repeats its inquiry at least

@@ -37,16 +37,10 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.policy import loss_rules
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import Decider, deciders_of
-from raytx.orchestrator.wire.messages import first_execution
-from raytx.orchestrator.wire.records import (
-    WHOLE_TRANSACTION,
-    Decided,
-    Parked,
-    Record,
-    StoredTransaction,
-)
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import Decider, deciders_of
+from raytx.wire.messages import first_execution
+from raytx.wire.records import WHOLE_TRANSACTION, Decided, Parked, Record, StoredTransaction
 
 # How many flows are asked about at once, if they have the same deciders.
 # The commits of running flows share the decider's connection, and wait behind these questions.

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.effects import (
     EndedTransaction,
@@ -15,18 +16,11 @@ from raytx.orchestrator.core.effects import (
     retry_message,
 )
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.wire.reasons import UNKNOWN_KEY, Reason
-from raytx.orchestrator.wire.records import (
-    CancelledKey,
-    Decided,
-    Decision,
-    Record,
-    StoredTransaction,
-)
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import OutcomeMessage, OutcomeStatus
+from raytx.wire.reasons import UNKNOWN_KEY, Reason
+from raytx.wire.records import CancelledKey, Decided, Decision, Record, StoredTransaction
 
 _IS_BATCH: Final = (
     "key: nothing was cancelled, because this is the key of a batch: cancel its children with "

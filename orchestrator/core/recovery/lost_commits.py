@@ -22,8 +22,8 @@ from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, Receip
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.step_progress import AnyStep, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.records import Decided, Decision, FlowEnd
+from raytx.wire.step_names import StepKind
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _ABORT = Decision.ABORT

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import partial
 
+from raytx.definitions.definition import Definition
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.flows import abandoned_steps
 from raytx.orchestrator.core.flows.moves import Commit, Next, Send
@@ -24,7 +25,6 @@ from raytx.orchestrator.core.recovery.served_requests import may_send
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import Definition
 
 
 class LostFlows:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.parking import Parking, parked_code
 from raytx.orchestrator.core.commit.requests import logged_request
@@ -23,8 +24,7 @@ from raytx.orchestrator.core.state.not_yet import is_confirmed
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase, RunState, Trust
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.records import Parked, ParkedKind, StoredTransaction
+from raytx.wire.records import Parked, ParkedKind, StoredTransaction
 
 # The longest time for which an undecided suspect is tried alone, and how often it is looked at.
 TRIAL_MS = 2_000

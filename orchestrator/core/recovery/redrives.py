@@ -15,19 +15,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raytx.definitions.definition import Definition
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.effects import Canceller, KeyCanceller, Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.core.flows.sleepers import Sleepers
 from raytx.orchestrator.core.policy import redrive_rules
 from raytx.orchestrator.core.recovery.operator_actions import problem_of
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.added_fields import lost_field
-from raytx.orchestrator.wire.identities import redrive_identity
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import (
+from raytx.values.added_fields import lost_field
+from raytx.wire.identities import redrive_identity
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import (
     ActKind,
     ActRequest,
     OutcomeMessage,
@@ -35,8 +35,8 @@ from raytx.orchestrator.wire.messages import (
     Redrive,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.orchestrator.wire.records import Act, Begun, StoredTransaction, TransactionState
+from raytx.wire.receipt_names import OrderName
+from raytx.wire.records import Act, Begun, StoredTransaction, TransactionState
 
 # A caller can learn of an abort shortly before it has ended. A redrive waits this long for the end.
 ENDING_MS: Final = 5_000

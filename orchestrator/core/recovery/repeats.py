@@ -2,16 +2,16 @@
 
 from collections.abc import Collection, Iterable
 
+from raytx.definitions.definition import Definition
+from raytx.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.core.policy import lost_requests
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.definitions.flow import Flow, flows_run_by
-from raytx.orchestrator.wire.identities import caller_identity
-from raytx.orchestrator.wire.ids import epoch_of
-from raytx.orchestrator.wire.log_messages import Pauses
-from raytx.orchestrator.wire.messages import SubmitRequest
-from raytx.orchestrator.wire.records import Begun
-from raytx.orchestrator.wire.step_names import OWN_SERVICE
+from raytx.wire.identities import caller_identity
+from raytx.wire.ids import epoch_of
+from raytx.wire.log_messages import Pauses
+from raytx.wire.messages import SubmitRequest
+from raytx.wire.records import Begun
+from raytx.wire.step_names import OWN_SERVICE
 
 
 class Repeats:

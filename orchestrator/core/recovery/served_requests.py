@@ -18,15 +18,15 @@ from enum import Enum
 from hashlib import blake2b
 from typing import Any, Final, NoReturn
 
-from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TookTooLongError
+from raytx.app_code.time_limit import CALL_S_MAX, TookTooLongError
+from raytx.definitions.definition import BuilderError, Context, Step, decode_plain
+from raytx.limits import clipped
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.policy import loss_rules
 from raytx.orchestrator.core.policy.loss_rules import served_step
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import BuilderError, Context, Step, decode_plain
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.values.parameters import decode_named
-from raytx.orchestrator.values.redaction import redact
+from raytx.values.parameters import decode_named
+from raytx.values.redaction import redact
 
 REQUEST_CHARS_MAX: Final = 400
 

@@ -22,6 +22,12 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
+from raytx.definitions.definition import BuilderError, Definition, RollbackOrder, Step
+from raytx.definitions.lock_plan import LockPlan, lock_plan
+from raytx.definitions.replaced_steps import abandoned_steps, as_replaced
+from raytx.definitions.saga import Saga, steps_of
+from raytx.errors import ErrorCode
+from raytx.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.core.commit.requests import MisledError, build_request
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.locks.chains import conclude
@@ -36,14 +42,8 @@ from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import BuilderError, Definition, RollbackOrder, Step
-from raytx.orchestrator.definitions.lock_plan import LockPlan, lock_plan
-from raytx.orchestrator.definitions.replaced_steps import abandoned_steps, as_replaced
-from raytx.orchestrator.definitions.saga import Saga, steps_of
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import FLOW_BYTES_MAX
-from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, StepResult
-from raytx.orchestrator.wire.records import (
+from raytx.wire.messages import OutcomeMessage, OutcomeStatus, StepResult
+from raytx.wire.records import (
     UNANSWERED,
     Begun,
     Decided,
@@ -54,7 +54,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
-from raytx.orchestrator.wire.replacements import Replacement, plain_name
+from raytx.wire.replacements import Replacement, plain_name
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _WAITING = Phase.WAITING

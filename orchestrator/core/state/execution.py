@@ -8,6 +8,8 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from raytx.errors import InvariantViolation
+from raytx.limits import CARRIED_BYTES_MAX, LOCK_MS_MAX
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.states import (
     EXECUTION_TRANSITIONS,
@@ -16,10 +18,8 @@ from raytx.orchestrator.core.state.states import (
     Phase,
 )
 from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_MS_MAX
-from raytx.orchestrator.wire.messages import Caution, Inquiry, LockWait, Reply
-from raytx.orchestrator.wire.step_names import RESUME
+from raytx.wire.messages import Caution, Inquiry, LockWait, Reply
+from raytx.wire.step_names import RESUME
 
 # After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
 DOUBTED_RESTARTS_MAX = 32

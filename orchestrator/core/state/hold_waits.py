@@ -13,9 +13,9 @@ from raytx.orchestrator.core.policy.verdicts import RefusalCause
 from raytx.orchestrator.core.policy.yielding import AsideFacts
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.wire.messages import Command, Holder, HolderWait, Kind, LockWait, Reply
-from raytx.orchestrator.wire.reasons import DEADLOCK
-from raytx.orchestrator.wire.records import NO_PART, Part, Staged
+from raytx.wire.messages import Command, Holder, HolderWait, Kind, LockWait, Reply
+from raytx.wire.reasons import DEADLOCK
+from raytx.wire.records import NO_PART, Part, Staged
 
 
 class HoldWait(msgspec.Struct, eq=False):

@@ -11,7 +11,7 @@ from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import StepCounts, Transaction
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.wire.records import TransactionState
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING = TransactionState.PREPARING

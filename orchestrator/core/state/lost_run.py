@@ -7,7 +7,7 @@ import msgspec
 from raytx.orchestrator.core.policy.loss_rules import Evidence, served_step
 from raytx.orchestrator.core.policy.lost_requests import needs_finding
 from raytx.orchestrator.core.state.states import RunState
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.wire.records import StoredTransaction
 
 
 class LostRun(msgspec.Struct, eq=False, gc=False):

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.ids import partition_of
+from raytx.wire.records import StoredTransaction
+from raytx.wire.step_names import StepKind
 
 # This many parked or waiting transactions count as one open transaction at admission.
 PARKED_PER_SLOT = 8

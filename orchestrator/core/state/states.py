@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from enum import IntEnum, StrEnum
 
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.wire.records import TransactionState
 
 
 class StateEvent(StrEnum):

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.wire.records import StoredTransaction
 
 
 class Fault(msgspec.Struct, eq=False):

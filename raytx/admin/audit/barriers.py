@@ -12,10 +12,10 @@ from raytx.admin.audit.rules import Check, Violation
 from raytx.admin.number_text import plural
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.redaction import as_written
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.orchestrator.wire.records import Decision, Resolved, StoredTransaction
+from raytx.values.redaction import as_written
+from raytx.wire.ids import began_ms_of
+from raytx.wire.receipt_names import OrderName
+from raytx.wire.records import Decision, Resolved, StoredTransaction
 
 
 class BarrierAudit:

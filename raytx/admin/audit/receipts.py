@@ -11,15 +11,15 @@ from raytx.actors.runtime.databases.protocol.barriers import Barrier
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, Receipt
 from raytx.admin.audit.rules import Check, Violation
 from raytx.admin.number_text import plural
-from raytx.orchestrator.application.participant import ServiceAudit
-from raytx.orchestrator.storage.place import Loss
+from raytx.application.participant import ServiceAudit
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of
-from raytx.orchestrator.wire.log_messages import deciders_of
-from raytx.orchestrator.wire.messages import epoch_of_execution
-from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.orchestrator.wire.records import Decided, Decision, Resolved, StoredTransaction
-from raytx.orchestrator.wire.step_names import seal_name
+from raytx.storage.place import Loss
+from raytx.wire.ids import ID_LENGTH, began_ms_of
+from raytx.wire.log_messages import deciders_of
+from raytx.wire.messages import epoch_of_execution
+from raytx.wire.receipt_names import OrderName
+from raytx.wire.records import Decided, Decision, Resolved, StoredTransaction
+from raytx.wire.step_names import seal_name
 
 
 class DatabaseSnapshot(NamedTuple):

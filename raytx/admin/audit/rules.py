@@ -16,14 +16,14 @@ import msgspec
 
 from raytx.actors.runtime.steps.ledger import Row
 from raytx.actors.runtime.stored_state.store import decode_lock
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, StepState
+from raytx.application.app import App
+from raytx.application.participant import LedgerReader, LedgerRow, StepState
+from raytx.definitions.definition import Definition, Step
+from raytx.definitions.flow import Flow
+from raytx.definitions.replaced_steps import abandoned_steps, as_replaced
 from raytx.orchestrator.core.flows.progress import logged_answers
-from raytx.orchestrator.definitions.definition import Definition, Step
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.replaced_steps import abandoned_steps, as_replaced
-from raytx.orchestrator.storage.vote_rows import StoredVotes
-from raytx.orchestrator.wire.records import (
+from raytx.storage.vote_rows import StoredVotes
+from raytx.wire.records import (
     Decision,
     FlowEnd,
     FlowRecords,
@@ -31,7 +31,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.step_names import StepKind
 
 ABSENT: Final = ""
 # The state reported for a lock row, which a serializable service has instead of a PREPARED row.

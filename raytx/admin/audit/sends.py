@@ -7,18 +7,12 @@ a link are purged separately, so either may be missing once it is older than the
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 
-from raytx.orchestrator.wire.batches import BATCH_SERVICE
-from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.records import (
-    Decision,
-    LoggedStep,
-    Sent,
-    StoredTransaction,
-    TransactionState,
-)
-from raytx.orchestrator.wire.sends import StartStep, decode_send
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.batches import BATCH_SERVICE
+from raytx.wire.erasure import ERASED
+from raytx.wire.messages import Parent
+from raytx.wire.records import Decision, LoggedStep, Sent, StoredTransaction, TransactionState
+from raytx.wire.sends import StartStep, decode_send
+from raytx.wire.step_names import StepKind
 
 FindTransaction = Callable[[str], StoredTransaction | None]
 _LINKS_AT_ONCE = 128

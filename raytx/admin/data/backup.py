@@ -19,22 +19,18 @@ from typing import Final
 import msgspec
 
 from raytx.admin.audit.auditor import AuditReport, audit
+from raytx.application.app import App
+from raytx.application.participant import refuse_own_tables
+from raytx.definitions.service_kind import ServiceKind
 from raytx.deploy.code_copy import duplicate_code, fetch_code, pack_code
 from raytx.deploy.databases.own_databases import deployed_databases
 from raytx.deploy.successor import note_copy
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import refuse_own_tables
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    RaytxError,
-    config_error,
-    unreachable_error,
-)
-from raytx.orchestrator.storage.contents import digest_of
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import (
+from raytx.errors import DefiniteError, ErrorCode, RaytxError, config_error, unreachable_error
+from raytx.orchestrator.transaction_log.queries import counts_of
+from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
+from raytx.storage.contents import digest_of
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import (
     NEXT_SAMPLE,
     WEBHOOKS,
     DeploymentRecord,
@@ -43,16 +39,14 @@ from raytx.orchestrator.storage.place import (
     of_copy,
     stopped,
 )
-from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.storage.restores import BACKUP_NOTE
-from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
-from raytx.orchestrator.storage.sqlite.file_system import danger_of, unsafe_file_system
-from raytx.orchestrator.storage.sqlite.snapshots import QuerySnapshot, take_snapshots
-from raytx.orchestrator.storage.sqlite.tables import SqliteSql
-from raytx.orchestrator.storage.system import sync_file
-from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
-from raytx.orchestrator.transaction_log.queries import counts_of
-from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
+from raytx.storage.postgres.url import find_url
+from raytx.storage.restores import BACKUP_NOTE
+from raytx.storage.sqlite.disk import REAL_FILES
+from raytx.storage.sqlite.file_system import danger_of, unsafe_file_system
+from raytx.storage.sqlite.snapshots import QuerySnapshot, take_snapshots
+from raytx.storage.sqlite.tables import SqliteSql
+from raytx.storage.system import sync_file
+from raytx.storage.tables import LOG_KIND, StoreError
 
 # A callback that receives the database being copied, the bytes copied so far, and the total.
 Progress = Callable[[str, int, int], None]

@@ -20,27 +20,21 @@ from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.migrations.state_migrations import pending_migrations
 from raytx.actors.runtime.queries.settled_state import settle_copy
 from raytx.admin.data.backup import draft_of
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.errors import config_error, invalid_input
-from raytx.orchestrator.storage.log_rows import as_decided
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_vote_rows
-from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
-from raytx.orchestrator.storage.tables import (
-    LOG_KIND,
-    STATE_MIGRATIONS,
-    StoreSnapshot,
-    service_kind,
-    service_of,
-)
-from raytx.orchestrator.storage.vote_rows import read_votes
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.application.app import App
+from raytx.definitions.service_kind import ServiceKind
+from raytx.errors import config_error, invalid_input
 from raytx.orchestrator.transaction_log.names import unknown_name
 from raytx.orchestrator.transaction_log.positions import Positions
-from raytx.orchestrator.values.exported import JsonValues
-from raytx.orchestrator.wire.messages import Committing
-from raytx.orchestrator.wire.records import Decision
+from raytx.storage.log_rows import as_decided
+from raytx.storage.place import Place
+from raytx.storage.sql_tables import UNSETTLED, load_vote_rows
+from raytx.storage.sqlite.scratch import ScratchStore
+from raytx.storage.tables import LOG_KIND, STATE_MIGRATIONS, StoreSnapshot, service_kind, service_of
+from raytx.storage.vote_rows import read_votes
+from raytx.telemetry.event_log import iso
+from raytx.values.exported import JsonValues
+from raytx.wire.messages import Committing
+from raytx.wire.records import Decision
 
 # A callback that receives the stage, the number of keys done so far, and the total.
 Progress = Callable[[str, int, int], None]

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX
 from raytx.orchestrator.transaction_log.queries import (
     LIMIT_MAX,
@@ -21,15 +21,9 @@ from raytx.orchestrator.transaction_log.queries import (
     refuse_empty_filters,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.erasure import (
-    ERASED,
-    ErasureProgress,
-    ForgetReply,
-    ForgetRequest,
-    ForgetStatus,
-)
-from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.records import FlowRecords, StoredTransaction, encode
+from raytx.wire.erasure import ERASED, ErasureProgress, ForgetReply, ForgetRequest, ForgetStatus
+from raytx.wire.messages import Parent
+from raytx.wire.records import FlowRecords, StoredTransaction, encode
 
 # A callback that receives the stage, the number of transactions done so far, and the total.
 Progress = Callable[[str, int, int], None]

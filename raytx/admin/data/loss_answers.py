@@ -14,13 +14,13 @@ from raytx.admin.data.payment_export import Payment
 from raytx.admin.data.reconcile import Reconciliation, reconciliation
 from raytx.admin.deployed import open_log
 from raytx.admin.operator import Operator
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.place import Place, lost_period
+from raytx.application.app import App
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Parked, StoredTransaction, TransactionState
+from raytx.storage.place import Place, lost_period
+from raytx.wire.records import Parked, StoredTransaction, TransactionState
 
 # A flow that starts its successor at once would otherwise keep the command running for ever.
 ROUNDS_MAX: Final = 1_000

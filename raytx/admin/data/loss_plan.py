@@ -15,9 +15,9 @@ from raytx.admin.data.payment_export import Payment, PaymentState
 from raytx.admin.data.reconcile import DoubtfulWork, Reconciliation
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.core.recovery.served_requests import with_confirmation
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.wire.messages import Tick
-from raytx.orchestrator.wire.replacements import plain_name
+from raytx.telemetry.event_log import iso
+from raytx.wire.messages import Tick
+from raytx.wire.replacements import plain_name
 
 
 class LossAnswer(Enum):

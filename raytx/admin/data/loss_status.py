@@ -4,12 +4,12 @@ from typing import NamedTuple
 
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.data.reconcile import Reconciliation
+from raytx.application.app import App
+from raytx.definitions.kept_keys import kept_by_providers
 from raytx.deploy.databases.settle import Fate, SettledVote, Settlement, settle
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.kept_keys import kept_by_providers
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import RaytxError
 from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
+from raytx.storage.place import Place
 
 
 class LossStatus(NamedTuple):

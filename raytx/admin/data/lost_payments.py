@@ -18,15 +18,15 @@ from raytx.actors.service import Service
 from raytx.admin.data.forget import all_matches
 from raytx.admin.data.payment_export import Payment, PaymentState
 from raytx.admin.data.reconcile import Reconciliation
-from raytx.orchestrator.application.app import App
+from raytx.application.app import App
+from raytx.definitions.kept_keys import kept_by_providers
 from raytx.orchestrator.core.flows.progress import answers_of
-from raytx.orchestrator.definitions.kept_keys import kept_by_providers
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, StoredTransaction
-from raytx.orchestrator.wire.replacements import plain_name
+from raytx.wire.ids import began_ms_of
+from raytx.wire.receipt_names import CLOCK_SKEW_MS
+from raytx.wire.records import Begun, Decided, Decision, StoredTransaction
+from raytx.wire.replacements import plain_name
 
 # A Begun record can be a megabyte.
 _PAGE_ROWS: Final = 200

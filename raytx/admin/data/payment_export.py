@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.errors import invalid_input
+from raytx.limits import ECHO_CHARS_MAX, clipped
 from raytx.tables.cells import AmbiguousError, Numbers
 from raytx.tables.table import (
     READ_ERRORS,

@@ -8,9 +8,9 @@ from raytx.admin.data.forget import all_matches
 from raytx.admin.deployed import open_log
 from raytx.admin.number_text import plural
 from raytx.admin.operator import IDS_MAX, Operator
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.storage.place import Place
 
 
 class FreedWork(NamedTuple):

@@ -14,12 +14,12 @@ from math import sqrt
 from typing import Final, NamedTuple
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.redrive_rules import has_cancel
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.subflows import PARENT_LABEL
+from raytx.storage.place import DeployedRelease
+from raytx.wire.subflows import PARENT_LABEL
 
 SHOWN_MS: Final = 24 * 3_600_000
 # The first minutes of a release are also judged alone, because later orders would dilute a backlog

@@ -5,7 +5,7 @@ from enum import StrEnum
 from typing import Final
 
 from raytx.admin.message_details import blames_provider, last_raised_in
-from raytx.orchestrator.errors import ErrorCode
+from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log.undone_work import is_failure
 
 # raytx reports these outcomes, but correct code meets them in the ordinary course of business.

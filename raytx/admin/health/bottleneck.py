@@ -7,9 +7,9 @@ so a container's CPU quota goes unnoticed.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_of_worker
-from raytx.orchestrator.telemetry.cpu_time import CpuUse, cpu_between
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.rpc.transport import LOG_ACTOR, service_of_worker
+from raytx.telemetry.cpu_time import CpuUse, cpu_between
+from raytx.wire.statuses import ActorStatus
 
 # Python runs on one core at a time, and a process at its limit still waits for some syncs.
 SATURATED_CORES: Final = 0.7

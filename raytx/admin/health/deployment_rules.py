@@ -10,13 +10,13 @@ from raytx.admin.health.advice import Advice, Severity, problem, warning
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of
 from raytx.deploy.record import RunMode
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.place import Loss, ReplicaRole
-from raytx.orchestrator.storage.tables import NO_ANSWER
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.erasure import COMPACTION
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.errors import ErrorCode
+from raytx.storage.place import Loss, ReplicaRole
+from raytx.storage.tables import NO_ANSWER
+from raytx.telemetry.event_log import iso
+from raytx.values.redaction import redact
+from raytx.wire.erasure import COMPACTION
+from raytx.wire.statuses import ActorStatus
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5

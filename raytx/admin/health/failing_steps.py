@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import asdict
 
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.statuses import ActorStatus, FailingStep
+from raytx.values.redaction import redact
+from raytx.wire.statuses import ActorStatus, FailingStep
 
 
 class Failing(FailingStep, frozen=True):

@@ -3,7 +3,7 @@
 from raytx.admin.deployed import deployed_app
 from raytx.deploy.databases.open_votes import noted_votes, open_votes
 from raytx.deploy.databases.own_databases import ServiceDatabases, deployed_databases
-from raytx.orchestrator.storage.place import Place
+from raytx.storage.place import Place
 
 
 def locked_rows(place: Place) -> list[str]:

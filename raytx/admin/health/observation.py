@@ -21,9 +21,11 @@ from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.record import RunMode
 from raytx.deploy.reloads.reload_requests import reload_in_progress
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.owner_lock import is_in_development
-from raytx.orchestrator.storage.place import (
+from raytx.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, Backlog
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.owner_lock import is_in_development
+from raytx.storage.place import (
     Definitions,
     DeployedRelease,
     DeploymentRecord,
@@ -32,14 +34,12 @@ from raytx.orchestrator.storage.place import (
     Place,
     ReplicaReport,
 )
-from raytx.orchestrator.storage.processes import is_alive, is_local
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, Backlog
-from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.log_messages import Pause, Pin
-from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.orchestrator.wire.statuses import ActorStatus, BreakerReport, RecentDecision
+from raytx.storage.processes import is_alive, is_local
+from raytx.telemetry.event_log import iso
+from raytx.values.redaction import redact
+from raytx.wire.log_messages import Pause, Pin
+from raytx.wire.records import StoredTransaction
+from raytx.wire.statuses import ActorStatus, BreakerReport, RecentDecision
 
 _AFTER_THE_DECISION = ("after_commit", "after_abort")
 

@@ -25,17 +25,17 @@ from raytx.admin.number_text import plural
 from raytx.admin.transactions.waits import awaited_deciders, describe_decider
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.record import may_return_to
-from raytx.orchestrator.errors import ErrorCode, parked_remedy_of
-from raytx.orchestrator.limits import clipped
+from raytx.errors import ErrorCode, parked_remedy_of
+from raytx.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
-from raytx.orchestrator.storage.place import DeployedRelease
-from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import OVERDUE_MS, Backlog
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.values.shell_words import shell_word
-from raytx.orchestrator.wire.log_messages import SkipCause, Undone
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.storage.place import DeployedRelease
+from raytx.telemetry.event_log import iso
+from raytx.values.redaction import redact
+from raytx.values.shell_words import shell_word
+from raytx.wire.log_messages import SkipCause, Undone
+from raytx.wire.statuses import ActorStatus
 
 REFUSAL_SHOWN_MS = 60_000
 MESSAGE_CHARS_SHOWN = 500

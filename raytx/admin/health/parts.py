@@ -3,7 +3,7 @@
 from raytx.admin.health.failing_steps import failing_in
 from raytx.admin.health.observation import Observed, breakers_of
 from raytx.deploy.databases.open_votes import database_reports
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.wire.statuses import ActorStatus
 
 SERVICE_ACTOR_PREFIX = "service-"
 # The parts on which every transaction depends. The others are services, flows and databases.

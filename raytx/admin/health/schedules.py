@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raytx.orchestrator.application.cron import needs_both_days, tick_text
-from raytx.orchestrator.errors import ErrorCode, invalid_input
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.wire.statuses import ActorStatus, LoggedSchedule, RunningSchedule
+from raytx.application.cron import needs_both_days, tick_text
+from raytx.errors import ErrorCode, invalid_input
+from raytx.telemetry.event_log import iso
+from raytx.wire.statuses import ActorStatus, LoggedSchedule, RunningSchedule
 
 
 class ScheduleReport(NamedTuple):

@@ -18,13 +18,13 @@ from raytx.admin.health.parts import (
 from raytx.admin.number_text import format_duration, plural
 from raytx.admin.transactions.waits import awaited, lock_waiters
 from raytx.deploy.databases.open_votes import database_reports, votes_in
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import GIVE_SDK_TIMEOUT, THREAD_POOL, USE_PLAIN_HANDLERS
-from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
-from raytx.orchestrator.telemetry.metrics import total
-from raytx.orchestrator.values.shell_words import shell_word
-from raytx.orchestrator.wire.statuses import BreakerReport
-from raytx.orchestrator.wire.step_names import OWN_SERVICE
+from raytx.errors import ErrorCode
+from raytx.retry import GIVE_SDK_TIMEOUT, THREAD_POOL, USE_PLAIN_HANDLERS
+from raytx.telemetry.metric_names import VOTE_AGE_MS_MAX
+from raytx.telemetry.metrics import total
+from raytx.values.shell_words import shell_word
+from raytx.wire.statuses import BreakerReport
+from raytx.wire.step_names import OWN_SERVICE
 
 LOCK_WAIT_MS_MAX = 10_000
 # A shorter wait for a rate limit is the ordinary smoothing of a burst.

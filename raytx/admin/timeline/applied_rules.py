@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from raytx.admin.message_details import blames_provider
 from raytx.orchestrator.core.policy.verdicts import RuleName
-from raytx.orchestrator.telemetry.event_log import iso, logged_rules
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.records import Parked
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.telemetry.event_log import iso, logged_rules
+from raytx.wire.reasons import Reason
+from raytx.wire.records import Parked
+from raytx.wire.statuses import ActorStatus
 
 EXPLANATIONS: Final[Mapping[str, str]] = {
     # Waits.

@@ -9,10 +9,10 @@ import msgspec
 from raytx.orchestrator.transaction_log.batches import BatchChildren
 from raytx.orchestrator.transaction_log.logged_batch import is_readable_batch
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.batches import BATCH_FLOW, batch_key
-from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.values.redaction import redact
+from raytx.wire.batches import BATCH_FLOW, batch_key
+from raytx.wire.messages import Parent
+from raytx.wire.records import StoredTransaction
 
 # How many keys of parked children, of other open ones and of aborted ones are listed.
 KEYS_SHOWN_MAX: Final = 10

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from raytx.admin.timeline.steps import StepView
 from raytx.admin.transactions.unanswered_calls import command_if_served
+from raytx.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.core.policy.pivots import Protection, protection_of
-from raytx.orchestrator.errors import CATALOGUE, ErrorCode
-from raytx.orchestrator.wire.records import StepAnswer, StoredTransaction
+from raytx.wire.records import StepAnswer, StoredTransaction
 
 
 def state_of_pivot(row_state: str, code: str, *, is_aborted: bool) -> str:

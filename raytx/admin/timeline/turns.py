@@ -8,9 +8,9 @@ import msgspec
 
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.runtime.turns.turns_runner import KeyQueues
-from raytx.orchestrator.application.participant import LedgerReader
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.step_names import JOIN, TURNS
+from raytx.application.participant import LedgerReader
+from raytx.values.redaction import redact
+from raytx.wire.step_names import JOIN, TURNS
 
 KEYS_SHOWN_MAX: Final = 10
 WAITERS_SHOWN_MAX: Final = 20

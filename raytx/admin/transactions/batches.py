@@ -6,9 +6,9 @@ from raytx.orchestrator.transaction_log.batches import find_batch
 from raytx.orchestrator.transaction_log.logged_batch import is_readable_batch
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.batches import BATCH_FLOW
-from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.wire.batches import BATCH_FLOW
+from raytx.wire.messages import Parent
+from raytx.wire.records import StoredTransaction
 
 
 def named_batch(log: LogReader, text: str) -> StoredTransaction:

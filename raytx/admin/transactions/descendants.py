@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from raytx.admin.number_text import plural
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.redaction import as_written
-from raytx.orchestrator.wire.batches import BATCH_FLOW
+from raytx.values.redaction import as_written
+from raytx.wire.batches import BATCH_FLOW
 
 # The search reads no further children once it has found this many, or has read this many batches
 # of parents. Each generation of a chain takes a batch.

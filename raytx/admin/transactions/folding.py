@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raytx.admin.transactions.descendants import ChildView, children_of_all
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.subflows import PARENT_LABEL
+from raytx.wire.subflows import PARENT_LABEL
 
 # Many old orders may run subflows at once. Beyond this many, their children get rows of their own.
 FOLDED_MAX: Final = 2_000

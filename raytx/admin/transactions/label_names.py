@@ -7,9 +7,9 @@ remembers every name that it has stored.
 from collections.abc import Callable
 from contextlib import suppress
 
+from raytx.application.app import App
+from raytx.definitions.definition import Definition
 from raytx.deploy.connection.app_outline import AppOutline
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Definition
 from raytx.orchestrator.transaction_log.names import did_you_mean, listed
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raytx.admin.timeline.steps import shown_value
-from raytx.orchestrator.limits import clipped
+from raytx.limits import clipped
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.redaction import redact
+from raytx.values.redaction import redact
 
 # Lists leave out larger values, so that a page stays small and quick.
 LISTED_BYTES_MAX: Final = 4_096

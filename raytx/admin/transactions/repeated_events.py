@@ -1,8 +1,8 @@
 """Recognizes a repeated event, which a flow accepts in the same way as the first one."""
 
-from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.records import Signalled, StoredTransaction
+from raytx.telemetry.event_log import iso
+from raytx.values.redaction import redact
+from raytx.wire.records import Signalled, StoredTransaction
 
 
 def earlier_event(stored: StoredTransaction, event: str, item: str) -> Signalled | None:

@@ -6,9 +6,9 @@ import msgspec
 
 from raytx.deploy.databases.own_databases import ServiceDatabases
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.receipt_names import ChildName, LostPeriod, OrderName
-from raytx.orchestrator.wire.records import StoredTransaction, receipt_prefix
+from raytx.wire.ids import began_ms_of
+from raytx.wire.receipt_names import ChildName, LostPeriod, OrderName
+from raytx.wire.records import StoredTransaction, receipt_prefix
 
 
 class LostSubflow(msgspec.Struct, frozen=True):

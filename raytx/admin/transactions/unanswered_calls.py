@@ -6,11 +6,11 @@ from enum import StrEnum
 import msgspec
 
 from raytx.admin.message_details import is_about_ask, needs_result
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.pivots import protection_of
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.shared_policy.provider_keys import current_attempt
-from raytx.orchestrator.values.shell_words import shell_word
-from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Act, Parked, StoredTransaction
+from raytx.shared_policy.provider_keys import current_attempt
+from raytx.values.shell_words import shell_word
+from raytx.wire.records import WHOLE_TRANSACTION, Act, Parked, StoredTransaction
 
 
 class Remedy(StrEnum):

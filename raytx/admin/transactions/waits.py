@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from raytx.admin.number_text import format_duration, plural
 from raytx.deploy.databases.open_votes import database_reports
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.telemetry.metrics import total
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, A_WORKER, FlowWait
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.limits import clipped
+from raytx.telemetry.metrics import total
+from raytx.values.redaction import redact
+from raytx.wire.ids import is_id
+from raytx.wire.messages import A_CONNECTION, A_ROW, A_WORKER, FlowWait
+from raytx.wire.statuses import ActorStatus
 
 _LINES_MAX = 5
 _QUOTED_CHARS_MAX = 80

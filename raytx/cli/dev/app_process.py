@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Final
 from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
+from raytx.app_code.user_code import traceback_end
+from raytx.application.app import App, load_app
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.dev.outside_files import imported_from_outside
 from raytx.cli.dev.preloading import libraries_in_use
@@ -39,6 +41,7 @@ from raytx.console.connection import ConsoleConnection
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.obstacles import UnfitCodeError
 from raytx.deploy.databases.foreign_votes import foreign_votes
 from raytx.deploy.databases.own_databases import (
@@ -47,16 +50,13 @@ from raytx.deploy.databases.own_databases import (
     need_for_votes,
 )
 from raytx.deploy.databases.settle import databases_without_code, settle
-from raytx.orchestrator.app_code.user_code import traceback_end
-from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import RaytxError, config_error
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.values.redaction import redact
+from raytx.errors import RaytxError, config_error
+from raytx.extras import from_extra
 from raytx.project.env_file import load_env
 from raytx.project.settings import Project, env_path_here, read_project, require_app
 from raytx.serve.app import create_app
+from raytx.storage.place import Place
+from raytx.values.redaction import redact
 from raytx.web_safety.token_file import API_TOKEN_FILE, CONSOLE_TOKEN_FILE, AccessToken
 
 if TYPE_CHECKING:

@@ -16,9 +16,9 @@ from raytx.cli.web import (
     check_packages,
     listen,
 )
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.storage.postgres.url import is_url
+from raytx.errors import invalid_input
 from raytx.project.settings import read_project, require_app
+from raytx.storage.postgres.url import is_url
 
 _HOST = "127.0.0.1"
 

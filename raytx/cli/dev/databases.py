@@ -16,15 +16,15 @@ from typing import Any, Final
 
 from raytx.actors.runtime.databases.connector import has_url, url_variable
 from raytx.actors.runtime.databases.port import IdleLimit
+from raytx.app_code.django_setup import PYPROJECT, set_up_django
+from raytx.application.app import App
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.dev.private_server import PrivateServer, is_private, listening_port, socket_folder
 from raytx.cli.dev.terminal import say
 from raytx.deploy.databases.own_databases import deployed_databases
-from raytx.orchestrator.app_code.django_setup import PYPROJECT, set_up_django
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.rpc.http_connections import SECRET_PREFIX
+from raytx.errors import config_error
 from raytx.project.settings import Project
+from raytx.rpc.http_connections import SECRET_PREFIX
 from raytx.testing.databases.schema_scripts import read_script, run_script
 from raytx.testing.private_databases import tables
 from raytx.testing.private_databases.guarded_server import (

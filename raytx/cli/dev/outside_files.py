@@ -6,8 +6,8 @@ import traceback
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from raytx.orchestrator.app_code.import_path import is_installed
-from raytx.orchestrator.app_code.user_code import is_app_file
+from raytx.app_code.import_path import is_installed
+from raytx.app_code.user_code import is_app_file
 
 # A file's modification time and size, or None if it is missing.
 _Stamp = tuple[int, int] | None

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import psutil
 
 from raytx.cli.dev.folder import SERVER_MARK
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.errors import DefiniteError, config_error
 from raytx.testing.postgres_server import POLL_S, START_S_MAX
 from raytx.testing.private_databases.guarded_server import (
     LOOPBACK,

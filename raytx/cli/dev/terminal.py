@@ -15,11 +15,11 @@ from raytx.admin.transactions.folding import order_of, subflow_children
 from raytx.admin.transactions.listed import one_line, returned_values
 from raytx.admin.transactions.waits import awaited
 from raytx.cli.output import ID_CHARS
-from raytx.orchestrator.limits import escape_control_characters
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.event_log import SUPERVISOR, iso
+from raytx.limits import escape_control_characters
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
-from raytx.orchestrator.values.redaction import as_written, redact
+from raytx.storage.place import Place
+from raytx.telemetry.event_log import SUPERVISOR, iso
+from raytx.values.redaction import as_written, redact
 
 _POLL_S: Final = 0.05
 _VALUE_CHARS_MAX: Final = 80

@@ -23,6 +23,13 @@ from typing import IO, BinaryIO, Final, NamedTuple
 
 import msgspec
 
+from raytx.app_code.import_path import code_path, import_path
+from raytx.app_code.user_code import describe_failure, failed_in_app
+from raytx.application.app import App, load_app
+from raytx.application.input_shape import Shape, shape_of
+from raytx.application.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
+from raytx.definitions.definition import newest
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.app_definitions import (
     changed_defaults,
     definitions_of,
@@ -56,21 +63,14 @@ from raytx.deploy.databases.own_databases import (
 from raytx.deploy.input_rules import input_rules_of
 from raytx.deploy.processes.child_process import Child, Reporter, read_result, start_importer
 from raytx.deploy.record import START_S_MAX
-from raytx.orchestrator.app_code.import_path import code_path, import_path
-from raytx.orchestrator.app_code.user_code import describe_failure, failed_in_app
-from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.application.input_shape import Shape, shape_of
-from raytx.orchestrator.application.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
-from raytx.orchestrator.definitions.definition import newest
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, InvariantViolation, RaytxError, config_error
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.log_rows import PINS, decode_pins
-from raytx.orchestrator.storage.place import Definitions, InputRules, Place, directory_errors
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.errors import DefiniteError, InvariantViolation, RaytxError, config_error
 from raytx.orchestrator.transaction_log.names import check_faults
-from raytx.orchestrator.version import VERSION
+from raytx.patience import stretched
+from raytx.storage.engines import place_at
+from raytx.storage.log_rows import PINS, decode_pins
+from raytx.storage.place import Definitions, InputRules, Place, directory_errors
+from raytx.telemetry.event_log import log_event
+from raytx.version import VERSION
 
 # How long the app's code may run while one transaction is checked.
 TRANSACTION_S_MAX: Final = 5.0

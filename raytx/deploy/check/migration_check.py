@@ -16,14 +16,14 @@ from raytx.actors.runtime.migrations.state_migrations import (
 )
 from raytx.actors.runtime.stored_state.store import value_crc
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState, StoreReader, checked_items
+from raytx.application.app import App
 from raytx.deploy.check.app_definitions import stored_definitions
 from raytx.deploy.check.obstacles import Obstacle
 from raytx.deploy.check.unapplied import PendingChanges, pending_changes
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
-from raytx.orchestrator.storage.tables import STATE_MIGRATIONS, StoreSnapshot
+from raytx.errors import DefiniteError, ErrorCode, config_error
+from raytx.storage.place import Place
+from raytx.storage.sqlite.scratch import ScratchStore
+from raytx.storage.tables import STATE_MIGRATIONS, StoreSnapshot
 
 PROGRESS_S: Final = 2.0
 VIOLATIONS_SHOWN_MAX: Final = 3

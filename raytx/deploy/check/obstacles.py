@@ -5,9 +5,9 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.log_rows import load_stored
-from raytx.orchestrator.storage.place import Place
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.log_rows import load_stored
+from raytx.storage.place import Place
 
 # How long a reload waits for transactions that the new code would change.
 WAIT_S_MAX: Final = 10.0

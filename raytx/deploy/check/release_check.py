@@ -8,7 +8,7 @@ from contextlib import closing
 from raytx.deploy.check.deploy_check import progress_of, unfinished_in
 from raytx.deploy.check.obstacles import Obstacle, ending_soon
 from raytx.deploy.record import POLL_S
-from raytx.orchestrator.storage.place import Place
+from raytx.storage.place import Place
 
 
 class DeployClock:

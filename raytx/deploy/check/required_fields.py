@@ -6,10 +6,10 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.input_shape import Shape
-from raytx.orchestrator.definitions.definition import newest
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.application.app import App
+from raytx.application.input_shape import Shape
+from raytx.definitions.definition import newest
+from raytx.definitions.flow import Flow
 
 Schema = dict[str, Any]
 # The JSON schemas of the values that callers send, by a description such as "the input of order".

@@ -13,16 +13,16 @@ from raytx.actors.runtime.steps.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.steps.ledger import Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow, LockSet, Writes
 from raytx.actors.runtime.stored_state.store import intact_locks
+from raytx.application.app import App
 from raytx.deploy.check.obstacles import CHUNK_SIZE, Obstacle
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.storage.log_rows import load_stored
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sql_tables import load_lock_rows, load_vote_rows
-from raytx.orchestrator.storage.tables import StoreSnapshot
-from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
-from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.records import NO_PART, Decision, Part, TransactionState
-from raytx.orchestrator.wire.step_names import BUILT_IN
+from raytx.storage.log_rows import load_stored
+from raytx.storage.place import Place
+from raytx.storage.sql_tables import load_lock_rows, load_vote_rows
+from raytx.storage.tables import StoreSnapshot
+from raytx.storage.vote_rows import StoredVotes, read_votes
+from raytx.wire.ids import begin_order
+from raytx.wire.records import NO_PART, Decision, Part, TransactionState
+from raytx.wire.step_names import BUILT_IN
 
 
 class PendingChanges(NamedTuple):

@@ -7,12 +7,12 @@ the shop's currency. raytx cannot see that, so it never chooses a module. A prog
 
 from collections.abc import Iterable
 
+from raytx.application.app import App, decimals_of, imported_app, is_imported, same_app
+from raytx.application.app_decimals import settings_of
+from raytx.application.app_names import holders_of, portable_path
 from raytx.deploy.input_rules import decimal_context_of, fields_with_other_defaults
-from raytx.orchestrator.application.app import App, decimals_of, imported_app, is_imported, same_app
-from raytx.orchestrator.application.app_decimals import settings_of
-from raytx.orchestrator.application.app_names import holders_of, portable_path
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.errors import DefiniteError, config_error
+from raytx.storage.place import DeploymentRecord, Place
 
 
 def needs_named_app(record: DeploymentRecord | None) -> bool:

@@ -6,8 +6,8 @@ and operate on transactions. It has no models or handlers.
 
 from typing import NoReturn
 
-from raytx.orchestrator.application.app import App, not_importable
-from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.application.app import App, not_importable
+from raytx.storage.place import DeploymentRecord
 
 
 class AppOutline(App):

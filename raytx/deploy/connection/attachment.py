@@ -19,6 +19,9 @@ from typing import Any
 
 import msgspec
 
+from raytx.application.app import App, load_app, not_importable
+from raytx.application.input_shape import Shape
+from raytx.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.deploy.code_copy import add_deployed_code, fetch_code, prefer_deployed_code
 from raytx.deploy.connection.app_choice import (
     needs_named_app,
@@ -46,28 +49,19 @@ from raytx.deploy.record import (
 )
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
-from raytx.orchestrator.application.app import App, load_app, not_importable
-from raytx.orchestrator.application.input_shape import Shape
-from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    IndefiniteError,
-    RaytxError,
-    config_error,
-)
-from raytx.orchestrator.extras import beyond_slim
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.rpc.framing import Payload, encode
-from raytx.orchestrator.rpc.gateway import ForwardedCall
-from raytx.orchestrator.runtime.own_deployment import is_actor_of
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import conversion_notice
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
-from raytx.orchestrator.storage.system import require_ray_support
-from raytx.orchestrator.telemetry.event_log import tell_program
-from raytx.orchestrator.wire.statuses import SentStatus
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, config_error
+from raytx.extras import beyond_slim
+from raytx.patience import stretched
+from raytx.rpc.framing import Payload, encode
+from raytx.rpc.gateway import ForwardedCall
+from raytx.runtime.own_deployment import is_actor_of
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import conversion_notice
+from raytx.storage.place import DeploymentRecord, Place
+from raytx.storage.processes import ask_to_end, is_local, wait_for_exit
+from raytx.storage.system import require_ray_support
+from raytx.telemetry.event_log import tell_program
+from raytx.wire.statuses import SentStatus
 
 # How long an embedded deployment may take to stop after its last user has left.
 END_S_MAX = 40.0

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from raytx.app_code.user_code import use_decimal_context
+from raytx.application.app import App
+from raytx.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.deploy.connection.app_choice import other_app, other_defaults
 from raytx.deploy.connection.attachment import Deployment, import_deployed, out_of_reach
 from raytx.deploy.input_rules import adopt_decimals, decimal_context_of
-from raytx.orchestrator.app_code.user_code import use_decimal_context
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
-from raytx.orchestrator.errors import unreachable_error
-from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import this_process
+from raytx.errors import unreachable_error
+from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, Place
+from raytx.storage.processes import this_process
 
 
 class AwaitedDeployment(Deployment):

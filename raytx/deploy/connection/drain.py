@@ -14,9 +14,6 @@ from functools import partial
 import msgspec
 
 from raytx.deploy.connection.attachment import Deployment
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.rpc.transport import shard_actor
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.queries import (
     LEFT_MAX,
     TransactionQuery,
@@ -24,6 +21,9 @@ from raytx.orchestrator.transaction_log.queries import (
     how_many,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.patience import stretched
+from raytx.rpc.transport import shard_actor
+from raytx.storage.engines import place_at
 
 LEASE_MS = 30_000
 ANSWER_S_MAX = 3.0

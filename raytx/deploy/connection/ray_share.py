@@ -5,8 +5,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive
+from raytx.storage.place import DeploymentRecord
+from raytx.storage.processes import ProcessId, identify, is_alive
 
 _LOOK_S: Final = 1.0
 

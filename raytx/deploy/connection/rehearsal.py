@@ -2,12 +2,12 @@
 
 from typing import Final
 
+from raytx.definitions.settings import FaultSettings
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.record import STATUS_S, poll
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import config_error, unreachable_error
-from raytx.orchestrator.rpc.transport import service_actor
+from raytx.errors import config_error, unreachable_error
 from raytx.orchestrator.transaction_log.names import unknown_name
+from raytx.rpc.transport import service_actor
 
 # Enough time for a service that was just killed to be replaced.
 SWITCH_S_MAX: Final = 30.0

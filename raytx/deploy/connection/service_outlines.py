@@ -4,9 +4,9 @@ from typing import NoReturn
 
 from raytx.actors.runtime.database_actor import DatabaseActor
 from raytx.actors.service import Service
-from raytx.orchestrator.application.app import App, not_importable
-from raytx.orchestrator.application.participant import Participant
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.application.app import App, not_importable
+from raytx.application.participant import Participant
+from raytx.storage.place import DeploymentRecord, Place
 
 
 def services_with_data(place: Place, app: App) -> dict[str, Participant]:

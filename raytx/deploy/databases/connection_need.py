@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raytx.actors.runtime.databases.attributes import queries_max_of
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.connection_limit import ConnectionLimit
-from raytx.orchestrator.storage.place import Place
+from raytx.application.app import App
+from raytx.errors import RaytxError
+from raytx.extras import from_extra
+from raytx.storage.connection_limit import ConnectionLimit
+from raytx.storage.place import Place
 
 FEW_CONNECTIONS: Final = "too few connections"
 # A service watches its database on one connection, and finishes transactions on another.

@@ -7,13 +7,13 @@ from collections.abc import Collection, Iterator
 from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
+from raytx.application.app import App
 from raytx.deploy.databases.own_databases import deployed_databases
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.restores import DEPLOYMENT_ID
-from raytx.orchestrator.wire.identities import service_identity
+from raytx.errors import RaytxError
+from raytx.extras import from_extra
+from raytx.storage.place import Place
+from raytx.storage.restores import DEPLOYMENT_ID
+from raytx.wire.identities import service_identity
 
 _REMEDY: Final = (
     "if it stays, settle that deployment. Only if its data has been deleted, run this in the "

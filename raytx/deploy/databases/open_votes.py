@@ -14,14 +14,14 @@ import msgspec
 from raytx.deploy.databases.own_databases import ServiceDatabases
 from raytx.deploy.gateway_client import ask
 from raytx.deploy.record import POLL_S
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.patience import Patience, stretched
-from raytx.orchestrator.rpc.gateway import ForwardedCall
-from raytx.orchestrator.rpc.transport import service_actor, shard_actor
+from raytx.errors import RaytxError
 from raytx.orchestrator.shard.waiting_submits import Freeze
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.statuses import ActorStatus, DatabaseReport, SentStatus
+from raytx.patience import Patience, stretched
+from raytx.rpc.gateway import ForwardedCall
+from raytx.rpc.transport import service_actor, shard_actor
+from raytx.storage.place import DeploymentRecord, Place
+from raytx.telemetry.event_log import log_event
+from raytx.wire.statuses import ActorStatus, DatabaseReport, SentStatus
 
 # How long a stop waits for the votes, and for an actor's answer; see `Patience`.
 VOTES_S_MAX: Final = 7.0

@@ -19,22 +19,16 @@ from urllib.parse import quote
 from raytx.actors.runtime.databases.attributes import has_engine, workers_of
 from raytx.actors.runtime.databases.dialect import dialect_of_options, name_of
 from raytx.actors.runtime.databases.protocol.barriers import owner_of
+from raytx.application.app import App, needs_votes, rules_of
+from raytx.errors import DefiniteError, ErrorCode, RaytxError, config_error, invalid_input
+from raytx.extras import from_extra
 from raytx.hazards.rules import Hazard
-from raytx.orchestrator.application.app import App, needs_votes, rules_of
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    ErrorCode,
-    RaytxError,
-    config_error,
-    invalid_input,
-)
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.place import Place, lost_period
-from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
-from raytx.orchestrator.wire.identities import service_identity
-from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
-from raytx.orchestrator.wire.records import Begun
+from raytx.storage.place import Place, lost_period
+from raytx.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
+from raytx.wire.identities import service_identity
+from raytx.wire.receipt_names import LostPeriod, OrderName
+from raytx.wire.records import Begun
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.databases.access import DatabaseAccess

@@ -22,6 +22,8 @@ import msgspec
 from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.protocol.entries import decision_in
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
+from raytx.application.app import App
+from raytx.definitions.settings import make_settings
 from raytx.deploy.databases.open_votes import note_votes
 from raytx.deploy.databases.own_databases import (
     ServiceDatabases,
@@ -36,39 +38,22 @@ from raytx.deploy.processes.leftovers import (
 )
 from raytx.deploy.record import await_confirmation
 from raytx.deploy.successor import check_successor
-from raytx.orchestrator.application.app import App
+from raytx.errors import ErrorCode, InvariantViolation, invalid_input, unreachable_error
 from raytx.orchestrator.core.commit.inquiries import answer_stored
 from raytx.orchestrator.core.commit.parking import parked_code
 from raytx.orchestrator.core.policy.loss_rules import may_adopt
 from raytx.orchestrator.core.recovery.in_doubt import records_to_adopt
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.errors import (
-    ErrorCode,
-    InvariantViolation,
-    invalid_input,
-    unreachable_error,
-)
-from raytx.orchestrator.storage.place import UNCONFIRMED, Place
-from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import (
-    AppendRequest,
-    AppendStatus,
-    EpochRecord,
-    deciders_of,
-)
-from raytx.orchestrator.wire.messages import (
-    SCHEMA_VERSION,
-    Inquiry,
-    epoch_of_execution,
-    first_execution,
-)
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.records import (
+from raytx.storage.place import UNCONFIRMED, Place
+from raytx.storage.tables import StoreError
+from raytx.telemetry.event_log import log_event
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendRequest, AppendStatus, EpochRecord, deciders_of
+from raytx.wire.messages import SCHEMA_VERSION, Inquiry, epoch_of_execution, first_execution
+from raytx.wire.reasons import Reason
+from raytx.wire.records import (
     WHOLE_TRANSACTION,
     Decided,
     Decision,
@@ -77,7 +62,7 @@ from raytx.orchestrator.wire.records import (
     Record,
     StoredTransaction,
 )
-from raytx.orchestrator.wire.runs import of_fence
+from raytx.wire.runs import of_fence
 
 _NO_SHARD: Final = -1
 _ABORTED: Final = "aborted by `raytx settle` while the deployment was stopped"

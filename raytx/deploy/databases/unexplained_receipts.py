@@ -9,14 +9,14 @@ from contextlib import closing
 from itertools import chain
 
 from raytx.actors.runtime.databases.protocol.jobs import Receipt
+from raytx.application.app import App
 from raytx.deploy.databases.own_databases import ServiceDatabases
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.storage.log_rows import load_stored
-from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup, mark_as_restored
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS
+from raytx.storage.log_rows import load_stored
+from raytx.storage.place import Place
+from raytx.telemetry.event_log import log_event
+from raytx.wire.ids import began_ms_of
+from raytx.wire.receipt_names import CLOCK_SKEW_MS
 
 
 def notice_restore(place: Place, app: App) -> None:

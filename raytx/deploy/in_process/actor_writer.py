@@ -17,8 +17,8 @@ from queue import SimpleQueue
 from typing import Any
 
 from raytx.deploy.in_process.loop import ActorEnded, Lifetime
-from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
-from raytx.orchestrator.storage.writer_thread import QUICK_JOBS, QUICK_S, Job, Writer
+from raytx.storage.sqlite.forks import FORK_GATE
+from raytx.storage.writer_thread import QUICK_JOBS, QUICK_S, Job, Writer
 
 # Jobs move to the thread when those that waited outnumber the others by this much.
 WAITS_MAX = 4

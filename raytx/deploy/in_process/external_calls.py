@@ -10,11 +10,11 @@ from contextlib import suppress
 
 from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread, stop_after_cleanup
 from raytx.actors.runtime.providers.thread_jobs import track_jobs
+from raytx.app_code.threads import interrupt_thread
+from raytx.application.app_loop import lend_app_loop, return_app_loop
 from raytx.lending.concurrency.forks import after_fork
-from raytx.orchestrator.app_code.threads import interrupt_thread
-from raytx.orchestrator.application.app_loop import lend_app_loop, return_app_loop
-from raytx.orchestrator.rpc.service_pools import ServiceExecutor
-from raytx.orchestrator.telemetry.watchdog import LoopProbe
+from raytx.rpc.service_pools import ServiceExecutor
+from raytx.telemetry.watchdog import LoopProbe
 
 
 class AppLoopThread(CallThread):

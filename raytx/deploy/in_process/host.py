@@ -18,6 +18,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from raytx.app_code.user_code import with_decimal_context
+from raytx.application.app import App
+from raytx.application.app_names import holders_of
+from raytx.definitions.settings import Settings, make_settings
 from raytx.deploy.check.check_process import obstacles_of_loaded
 from raytx.deploy.check.obstacles import refuse
 from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
@@ -41,14 +45,11 @@ from raytx.deploy.processes.leftovers import (
     refuse_surviving_actors,
 )
 from raytx.deploy.record import with_definitions
-from raytx.orchestrator.app_code.user_code import with_decimal_context
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.app_names import holders_of
-from raytx.orchestrator.definitions.settings import Settings, make_settings
-from raytx.orchestrator.errors import RaytxError, unreachable_error
-from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.storage.migrations.formats import conversion_notice
-from raytx.orchestrator.storage.place import (
+from raytx.errors import RaytxError, unreachable_error
+from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.rpc.gateway import Gateway
+from raytx.storage.migrations.formats import conversion_notice
+from raytx.storage.place import (
     Definitions,
     DeploymentRecord,
     DirectoryLock,
@@ -56,13 +57,7 @@ from raytx.orchestrator.storage.place import (
     inherited_settings,
     stopped,
 )
-from raytx.orchestrator.telemetry.event_log import (
-    EventSink,
-    log_event,
-    send_events_to,
-    tell_program,
-)
-from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.telemetry.event_log import EventSink, log_event, send_events_to, tell_program
 
 # How long to wait for the services to apply decided transactions. Any that remain are finished at
 # the next start.

@@ -7,14 +7,14 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from raytx.application.app import App, load_app, same_app
+from raytx.definitions.settings import Settings
 from raytx.deploy.connection.attachment import Deployment, app_to_start
 from raytx.deploy.in_process.host import Host
 from raytx.deploy.in_process.loop import LIFETIME
+from raytx.errors import DefiniteError, ErrorCode, config_error
 from raytx.lending.concurrency.forks import after_fork
-from raytx.orchestrator.application.app import App, load_app, same_app
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.storage.place import Place
+from raytx.storage.place import Place
 
 
 class InProcessDeployment(Deployment):

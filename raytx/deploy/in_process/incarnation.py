@@ -29,28 +29,28 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.app_code.user_code import is_app_error, use_decimal_context_here
+from raytx.application.app import App
+from raytx.application.participant import Participant, ParticipantSpec
+from raytx.definitions.settings import LogLevel, Transport
 from raytx.deploy.in_process.actor_writer import ActorWriter
 from raytx.deploy.in_process.external_calls import AppLoopThread
 from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.deploy.in_process.loop import LIFETIME, ActorEnded, DebuggerClock, Lifetime, SharedLoop
 from raytx.lending.concurrency.forks import after_fork
-from raytx.orchestrator.app_code.user_code import is_app_error, use_decimal_context_here
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import Participant, ParticipantSpec
-from raytx.orchestrator.definitions.settings import LogLevel, Transport
-from raytx.orchestrator.rpc.service_pools import POOLS, ServicePools
-from raytx.orchestrator.rpc.shortcuts import Receive, Shortcut
-from raytx.orchestrator.rpc.transport import MakePort
-from raytx.orchestrator.runtime.actor import Actor
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sqlite.tables import SqliteTables
-from raytx.orchestrator.storage.tables import Tables
-from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.telemetry.event_log import ActorEvents, send_events_to
-from raytx.orchestrator.telemetry.traffic_log import TrafficLog, open_traffic_log
-from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.rpc.service_pools import POOLS, ServicePools
+from raytx.rpc.shortcuts import Receive, Shortcut
+from raytx.rpc.transport import MakePort
+from raytx.runtime.actor import Actor
+from raytx.storage.engines import place_at
+from raytx.storage.sqlite.tables import SqliteTables
+from raytx.storage.tables import Tables
+from raytx.storage.writer_thread import Writer
+from raytx.telemetry.event_log import ActorEvents, send_events_to
+from raytx.telemetry.traffic_log import TrafficLog, open_traffic_log
+from raytx.telemetry.watchdog import Watchdog
 
 # The loops on which external calls set their services' crash marks.
 _MARKING: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()

@@ -12,7 +12,7 @@ import os
 import threading
 from pathlib import Path
 
-from raytx.orchestrator.storage.system import keep_read_lock
+from raytx.storage.system import keep_read_lock
 
 # The bytes that every user of a database keeps locked, as (start, length), by the file's suffix.
 # See https://sqlite.org/walformat.html.

@@ -19,10 +19,10 @@ from typing import Any
 
 import uvloop
 
+from raytx.app_code.threads import has_debugger, is_in_debugger
 from raytx.lending.concurrency.daemon_pool import DaemonPool
-from raytx.orchestrator.app_code.threads import has_debugger, is_in_debugger
-from raytx.orchestrator.runtime.actor import ActorEnded as ActorEnded
-from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
+from raytx.runtime.actor import ActorEnded as ActorEnded
+from raytx.storage.sqlite.forks import FORK_GATE
 
 # The number of threads for blocking work, such as the log's reads.
 WORKERS = 2

@@ -2,6 +2,8 @@
 
 from msgspec.structs import replace
 
+from raytx.application.app import App
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.app_definitions import is_unchanged, stored_definitions
 from raytx.deploy.check.check_process import obstacles_of_loaded
 from raytx.deploy.check.obstacles import lasting, refuse
@@ -9,9 +11,7 @@ from raytx.deploy.connection.app_choice import needs_named_app, path_to_record, 
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.in_process.loaded_code import loaded_definitions
 from raytx.deploy.launch import check_settings
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 
 
 def why_unfit(joined: Deployment, settings: Settings | None) -> str:

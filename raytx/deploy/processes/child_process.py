@@ -14,9 +14,9 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from raytx.orchestrator.app_code.import_path import CODE_PATH, code_path, import_path, join_paths
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from raytx.orchestrator.patience import stretched
+from raytx.app_code.import_path import CODE_PATH, code_path, import_path, join_paths
+from raytx.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.patience import stretched
 
 Child = subprocess.Popen[bytes]
 # How long `ask_importer` waits.

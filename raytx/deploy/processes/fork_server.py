@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from raytx.deploy.processes import ray_worker
-from raytx.orchestrator.patience import stretched
+from raytx.patience import stretched
 
 # Variables with these prefixes are read at process startup, so a worker that needs different values
 # cannot be forked.

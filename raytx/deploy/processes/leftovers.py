@@ -10,16 +10,10 @@ import psutil
 
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.processes.ray_worker import HEAD_PREFIX
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
-from raytx.orchestrator.storage.processes import (
-    ProcessId,
-    end_all,
-    identify,
-    is_local,
-    this_process,
-)
-from raytx.orchestrator.values.shell_words import shell_word
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.place import DeploymentRecord, Place, stopped
+from raytx.storage.processes import ProcessId, end_all, identify, is_local, this_process
+from raytx.values.shell_words import shell_word
 
 # The prefix of a driver's log file. A driver is connected to the head, but the head did not start
 # the driver.

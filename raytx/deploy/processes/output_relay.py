@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import msgspec
 
-from raytx.orchestrator.storage.system import is_same_user
-from raytx.orchestrator.telemetry.event_log import (
+from raytx.storage.system import is_same_user
+from raytx.telemetry.event_log import (
     OUTPUT_SOCKET,
     PACKET_BYTES_MAX,
     SUPERVISOR,

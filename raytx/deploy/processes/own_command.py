@@ -17,8 +17,8 @@ import psutil
 
 from raytx.deploy.processes.child_process import Reporter
 from raytx.deploy.processes.output_relay import OutputRelay
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.errors import RaytxError
+from raytx.telemetry.event_log import log_event
 
 # The app's exit handlers may take this long in all.
 EXIT_HANDLERS_S_MAX = 4.0

@@ -8,8 +8,8 @@ event loop. The app must be imported under those conditions if it makes calls su
 import os
 from contextlib import suppress
 
+from raytx.application.app import load_app
 from raytx.deploy.processes.ray_environment import PRELOADED_APP
-from raytx.orchestrator.application.app import load_app
 
 # Ignore errors, because Ray would silently replace a worker whose import raised an exception here.
 # The actor reports the error when it imports the app again.

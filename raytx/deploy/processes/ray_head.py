@@ -45,6 +45,7 @@ from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
 from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
 from ray.exceptions import RayError
 
+from raytx.app_code.import_path import CODE_PATH
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.processes import ray_worker, worker_setup
 from raytx.deploy.processes.child_process import python_path
@@ -53,17 +54,16 @@ from raytx.deploy.processes.leftovers import processes_of_head, remove_head
 from raytx.deploy.processes.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import START_S_MAX, actor_names, poll
+from raytx.errors import IndefiniteError, config_error, unreachable_error
 from raytx.lending import patches
-from raytx.orchestrator.app_code.import_path import CODE_PATH
-from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.rpc.ray_calls import namespace_of
-from raytx.orchestrator.rpc.transport import LOG_ACTOR
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import ProcessId
-from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
-from raytx.orchestrator.wire.runs import of_start
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.patience import stretched
+from raytx.rpc.ray_calls import namespace_of
+from raytx.rpc.transport import LOG_ACTOR
+from raytx.storage.place import DeploymentRecord, Place
+from raytx.storage.processes import ProcessId
+from raytx.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
+from raytx.wire.runs import of_start
+from raytx.wire.statuses import ActorStatus
 
 PROBE_S_MAX = 10.0
 # After this many failed starts in a row, the error names the cause and Ray's logs are kept.

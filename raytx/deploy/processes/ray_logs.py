@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from raytx.orchestrator.telemetry.log_rotation import rotate_if_full
+from raytx.telemetry.log_rotation import rotate_if_full
 
 # The files that may explain a failure. An agent comes first, because its exit ends the raylet.
 _LOGS = ("dashboard_agent.*", "runtime_env_agent.*", "raylet.*", "gcs_server.*")

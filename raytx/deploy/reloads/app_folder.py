@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from raytx.app_code.import_path import named_import_path, named_path
 from raytx.deploy.code_copy import DeployedCode
-from raytx.orchestrator.app_code.import_path import named_import_path, named_path
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.errors import config_error
+from raytx.storage.place import DeploymentRecord
 
 
 class AppFolder(NamedTuple):

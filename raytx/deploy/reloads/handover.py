@@ -30,10 +30,10 @@ from raytx.deploy.check.migration_check import applied_migrations
 from raytx.deploy.check.obstacles import WAIT_S_MAX, refuse
 from raytx.deploy.check.release_check import DeployClock, ReleaseCheck
 from raytx.deploy.record import POLL_S
-from raytx.orchestrator.errors import unreachable_error
-from raytx.orchestrator.rpc.transport import service_actor
+from raytx.errors import unreachable_error
 from raytx.orchestrator.shard.waiting_submits import Freeze
-from raytx.orchestrator.storage.place import Definitions, Place
+from raytx.rpc.transport import service_actor
+from raytx.storage.place import Definitions, Place
 
 # How long old actors hold requests after the supervisor has last renewed the hold.
 LEASE_MS = 10_000

@@ -14,6 +14,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from raytx.app_code.import_path import CODE_FOLDER
+from raytx.application.app import not_importable
 from raytx.deploy.check.app_definitions import is_unchanged
 from raytx.deploy.check.check_process import Checker, release_of
 from raytx.deploy.check.obstacles import WAIT_S_MAX, Obstacle, refuse
@@ -31,13 +33,11 @@ from raytx.deploy.launch import app_path_of
 from raytx.deploy.record import POLL_S, RELOAD_S_MAX, still_reloading, wait_for_deployment
 from raytx.deploy.reloads.app_folder import choose_folder, refuse_other_app
 from raytx.deploy.reloads.reload_requests import reload_turn, request_here, wanted_code
-from raytx.orchestrator.app_code.import_path import CODE_FOLDER
-from raytx.orchestrator.application.app import not_importable
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
-from raytx.orchestrator.patience import Patience
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import is_alive, is_local
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.errors import DefiniteError, ErrorCode, config_error, unreachable_error
+from raytx.patience import Patience
+from raytx.storage.place import DeploymentRecord, Place
+from raytx.storage.processes import is_alive, is_local
+from raytx.wire.statuses import read_statuses
 
 Report = Callable[[str], None]
 

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from raytx.app_code.import_path import CODE_FOLDER
 from raytx.deploy.record import POLL_S, RELOAD_S_MAX, poll
-from raytx.orchestrator.app_code.import_path import CODE_FOLDER
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.owner_lock import try_lock
-from raytx.orchestrator.storage.place import LOOK_S_MAX, DeploymentRecord, Place, directory_errors
-from raytx.orchestrator.storage.processes import is_alive
+from raytx.errors import config_error
+from raytx.storage.owner_lock import try_lock
+from raytx.storage.place import LOOK_S_MAX, DeploymentRecord, Place, directory_errors
+from raytx.storage.processes import is_alive
 
 RELOAD_SIGNAL = signal.SIGUSR1
 # This file is stored next to the copies of the code. It names the copy that a reload has requested,

@@ -9,8 +9,8 @@ import psutil
 
 from raytx.deploy.processes.leftovers import remove_head
 from raytx.deploy.processes.ray_logs import keep_logs
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.place import DirectoryLock, directory_errors
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.place import DirectoryLock, directory_errors
 
 # A link to the temporary directory of the replica's Ray head.
 _HEAD = "head"

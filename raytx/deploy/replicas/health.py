@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.place import Place, ReplicaRole
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.errors import RaytxError
+from raytx.storage.place import Place, ReplicaRole
+from raytx.wire.statuses import ActorStatus
 
 # These limits do not grow with the load, because rows may be locked meanwhile.
 ACTORS_LOOK_S: Final = 3.0

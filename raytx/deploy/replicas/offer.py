@@ -16,11 +16,11 @@ from raytx.deploy.check.release_check import DeployClock
 from raytx.deploy.databases.open_votes import await_callbacks, call_actors
 from raytx.deploy.record import POLL_S
 from raytx.deploy.reloads.handover import SHARD_S_MAX, OutgoingRun
-from raytx.orchestrator.errors import IndefiniteError, unreachable_error
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
-from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.postgres.lease import LEASE_S, Lease, read_lease
-from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from raytx.errors import IndefiniteError, unreachable_error
+from raytx.rpc.transport import LOG_ACTOR, shard_actor
+from raytx.storage.place import DeploymentRecord
+from raytx.storage.postgres.lease import LEASE_S, Lease, read_lease
+from raytx.storage.postgres.place import PostgresPlace
 
 # How long an offer stands, and how long the transactions run between two offers.
 OFFER_S = 1.0

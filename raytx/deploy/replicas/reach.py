@@ -12,19 +12,19 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from raytx.application.app import App
 from raytx.deploy.databases.open_votes import live_reports
 from raytx.deploy.databases.own_databases import open_database
 from raytx.deploy.gateway_client import ask
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.postgres.connection import NO_ROOM
-from raytx.orchestrator.storage.postgres.place import PostgresPlace
-from raytx.orchestrator.storage.postgres.reader_pool import login_problem
-from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.statuses import DatabaseReport
+from raytx.errors import RaytxError
+from raytx.patience import stretched
+from raytx.storage.place import DeploymentRecord
+from raytx.storage.postgres.connection import NO_ROOM
+from raytx.storage.postgres.place import PostgresPlace
+from raytx.storage.postgres.reader_pool import login_problem
+from raytx.storage.tables import StoreError
+from raytx.telemetry.event_log import log_event
+from raytx.wire.statuses import DatabaseReport
 
 # Each look opens a connection to every database, and sends an empty envelope to every web service.
 LOOK_EVERY_S = 5.0

@@ -27,6 +27,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
+from raytx.app_code.import_path import (
+    CODE_PATH,
+    join_paths,
+    leave_deleted_folder,
+    named_import_path,
+)
+from raytx.definitions.settings import Settings
 from raytx.deploy.code_copy import (
     CodeCopier,
     DeployedCode,
@@ -45,20 +52,13 @@ from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL, note_answered, w
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.start_stop import Listening, supervisor_command
 from raytx.deploy.supervisor.endings import EXIT_FAILED, Stopped, report_failure, stop_on_signals
-from raytx.orchestrator.app_code.import_path import (
-    CODE_PATH,
-    join_paths,
-    leave_deleted_folder,
-    named_import_path,
-)
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
-from raytx.orchestrator.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
-from raytx.orchestrator.telemetry.event_log import SUPERVISOR, configure_logging, log_event
-from raytx.orchestrator.telemetry.log_rotation import rotate_if_full, supervisor_log
+from raytx.errors import IndefiniteError, RaytxError, config_error
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.engines import place_at
+from raytx.storage.place import DeploymentRecord, DirectoryLock, Place
+from raytx.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
+from raytx.telemetry.event_log import SUPERVISOR, configure_logging, log_event
+from raytx.telemetry.log_rotation import rotate_if_full, supervisor_log
 
 if TYPE_CHECKING:
     from raytx.deploy.supervisor.deployment import HostedDeployment

@@ -13,6 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raytx.app_code.import_path import code_path, import_path
+from raytx.application.app import App
+from raytx.definitions.settings import Settings, make_settings
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.launch import Supervision, check_opening, new_record, open_stores
 from raytx.deploy.processes.leftovers import (
@@ -40,23 +43,14 @@ from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import POLL_S, actor_names, marked, with_definitions
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
 from raytx.deploy.supervisor.repair import ActorRepair
-from raytx.orchestrator.app_code.import_path import code_path, import_path
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.settings import Settings, make_settings
-from raytx.orchestrator.errors import DefiniteError, RaytxError, unreachable_error
-from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.rpc.ray_calls import RayTransport
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import is_outdated
-from raytx.orchestrator.storage.place import (
-    DeploymentRecord,
-    DirectoryLock,
-    Place,
-    starting_again,
-    stopped,
-)
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.runs import of_upgrade
+from raytx.errors import DefiniteError, RaytxError, unreachable_error
+from raytx.rpc.gateway import Gateway
+from raytx.rpc.ray_calls import RayTransport
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import is_outdated
+from raytx.storage.place import DeploymentRecord, DirectoryLock, Place, starting_again, stopped
+from raytx.telemetry.event_log import log_event
+from raytx.wire.runs import of_upgrade
 
 _IN_THIS_PROGRAM = Supervision()
 

@@ -7,8 +7,8 @@ from types import FrameType
 from typing import Final
 
 from raytx.deploy.processes.child_process import Reporter
-from raytx.orchestrator.errors import DefiniteError, RaytxError
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.errors import DefiniteError, RaytxError
+from raytx.telemetry.event_log import log_event
 
 EXIT_REFUSED: Final = 2
 EXIT_FAILED: Final = 3

@@ -10,6 +10,7 @@ import ray
 from msgspec.structs import replace
 from ray.exceptions import RayError
 
+from raytx.app_code.import_path import leave_deleted_folder
 from raytx.deploy.check.app_definitions import LEFT_OUT
 from raytx.deploy.check.check_process import Checker, Outline, release_of
 from raytx.deploy.check.release_check import DeployClock
@@ -23,13 +24,12 @@ from raytx.deploy.record import actor_names, log_serving
 from raytx.deploy.reloads.handover import SHARD_S_MAX, Handover, deploy_or_return
 from raytx.deploy.supervisor.deployment import ServingDeployment
 from raytx.deploy.supervisor.launcher import Launcher
-from raytx.orchestrator.app_code.import_path import leave_deleted_folder
-from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
-from raytx.orchestrator.storage.place import Definitions, DeploymentRecord
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.version import VERSION
-from raytx.orchestrator.wire.runs import of_reload
+from raytx.errors import IndefiniteError, RaytxError, config_error, unreachable_error
+from raytx.rpc.transport import LOG_ACTOR, shard_actor
+from raytx.storage.place import Definitions, DeploymentRecord
+from raytx.telemetry.event_log import log_event
+from raytx.version import VERSION
+from raytx.wire.runs import of_reload
 
 
 def reload_deployment(

@@ -20,32 +20,26 @@ import ray
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raytx.app_code.import_path import CODE_PATH, code_path, import_path, join_paths
+from raytx.app_code.user_code import describe_failure
+from raytx.application.app import App, load_app
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.migration_check import PROGRESS_S
 from raytx.deploy.launch import announce_conversion, launches_of, refusal_of
 from raytx.deploy.processes.ray_head import Head, find_actor, first_line, own_address, upload_folder
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.processes.worker_setup import RUN
 from raytx.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
-from raytx.orchestrator.app_code.import_path import CODE_PATH, code_path, import_path, join_paths
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    IndefiniteError,
-    RaytxError,
-    config_error,
-    unreachable_error,
-)
-from raytx.orchestrator.patience import Patience, stretched
-from raytx.orchestrator.rpc.ray_calls import namespace_of
-from raytx.orchestrator.rpc.transport import LOG_ACTOR
+from raytx.errors import DefiniteError, IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.shard.actor import Shard
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
-from raytx.orchestrator.storage.sqlite.file_system import check_nodes
-from raytx.orchestrator.wire.runs import is_reload, is_upgrade
-from raytx.orchestrator.wire.statuses import ActorStatus, SentStatus, read_status, status_fields
+from raytx.patience import Patience, stretched
+from raytx.rpc.ray_calls import namespace_of
+from raytx.rpc.transport import LOG_ACTOR
+from raytx.storage.engines import place_at
+from raytx.storage.place import Definitions, DeploymentRecord, Place
+from raytx.storage.sqlite.file_system import check_nodes
+from raytx.wire.runs import is_reload, is_upgrade
+from raytx.wire.statuses import ActorStatus, SentStatus, read_status, status_fields
 
 # The interval between status calls to a starting actor. Polling is needed because Ray provides no
 # event when the actor is ready.

@@ -16,6 +16,9 @@ from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
+from raytx.app_code.import_path import CODE_PATH, import_path, join_paths, named_import_path
+from raytx.application.app import App, load_app, not_importable
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.code_copy import CodeCopier, DeployedCode, entries_of, read_code
@@ -29,25 +32,12 @@ from raytx.deploy.processes.own_command import OwnCommand
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.start_stop import Listening, end_restarts
 from raytx.deploy.supervisor.endings import EXIT_FAILED, Stopped, report_failure, stop_on_signals
-from raytx.orchestrator.app_code.import_path import (
-    CODE_PATH,
-    import_path,
-    join_paths,
-    named_import_path,
-)
-from raytx.orchestrator.application.app import App, load_app, not_importable
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import RaytxError, unreachable_error
-from raytx.orchestrator.runtime.actor import collect_garbage_rarely
-from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
-from raytx.orchestrator.telemetry.error_reports import ErrorReports
-from raytx.orchestrator.telemetry.event_log import (
-    SUPERVISOR,
-    ProcessSink,
-    configure_logging,
-    log_event,
-)
-from raytx.orchestrator.telemetry.watchdog import guard_process
+from raytx.errors import RaytxError, unreachable_error
+from raytx.runtime.actor import collect_garbage_rarely
+from raytx.storage.place import Definitions, DeploymentRecord, Place
+from raytx.telemetry.error_reports import ErrorReports
+from raytx.telemetry.event_log import SUPERVISOR, ProcessSink, configure_logging, log_event
+from raytx.telemetry.watchdog import guard_process
 
 _LOOK_S: Final = 1.0
 

@@ -14,8 +14,8 @@ import ray
 from raytx.deploy.processes.ray_head import first_line, has_actor, kill_actors
 from raytx.deploy.record import KILL_S_MAX, actor_names
 from raytx.deploy.supervisor.launcher import Launcher
-from raytx.orchestrator.rpc.transport import LOG_ACTOR
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.rpc.transport import LOG_ACTOR
+from raytx.telemetry.event_log import log_event
 
 # The interval between looks at the actors. Polling is needed because Ray provides no event.
 LOOK_S: Final = 0.5

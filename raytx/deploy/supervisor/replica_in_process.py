@@ -15,14 +15,14 @@ from raytx.deploy.launch import Opening, launches_of
 from raytx.deploy.processes.own_command import OwnCommand
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.supervisor.endings import Stopped
-from raytx.orchestrator.errors import RaytxError, unreachable_error
-from raytx.orchestrator.rpc.transport import MakePort
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.postgres.lease import LEASE_S
-from raytx.orchestrator.telemetry.error_reports import ErrorReports
-from raytx.orchestrator.telemetry.event_log import ProcessSink
-from raytx.orchestrator.telemetry.watchdog import LoopProbe, formatted_stack
-from raytx.orchestrator.wire.statuses import SentStatus
+from raytx.errors import RaytxError, unreachable_error
+from raytx.rpc.transport import MakePort
+from raytx.storage.place import DeploymentRecord, Place
+from raytx.storage.postgres.lease import LEASE_S
+from raytx.telemetry.error_reports import ErrorReports
+from raytx.telemetry.event_log import ProcessSink
+from raytx.telemetry.watchdog import LoopProbe, formatted_stack
+from raytx.wire.statuses import SentStatus
 
 _LOOK_S: Final = 0.25
 

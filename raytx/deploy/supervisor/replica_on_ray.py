@@ -7,6 +7,7 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from raytx.definitions.settings import Settings
 from raytx.deploy.launch import Opening
 from raytx.deploy.processes.ray_head import abandon, scrape_nodes, server_pids, start_dashboard
 from raytx.deploy.processes.ray_logs import keep_logs
@@ -14,13 +15,12 @@ from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.supervisor.deployment import on_head, open_own_head
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
 from raytx.deploy.supervisor.repair import ActorRepair
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.rpc.ray_calls import RelayTransport
-from raytx.orchestrator.rpc.transport import MakePort
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.statuses import SentStatus
+from raytx.errors import RaytxError
+from raytx.rpc.ray_calls import RelayTransport
+from raytx.rpc.transport import MakePort
+from raytx.storage.place import DeploymentRecord, Place
+from raytx.telemetry.event_log import log_event
+from raytx.wire.statuses import SentStatus
 
 
 class RayActors:

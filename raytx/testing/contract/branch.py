@@ -7,10 +7,10 @@ from contextlib import ExitStack, contextmanager
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raytx.orchestrator.app_code.user_code import tracebacks_collected
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.app_code.user_code import tracebacks_collected
+from raytx.application.app import App
+from raytx.definitions.definition import Definition
+from raytx.definitions.flow import Flow
 from raytx.testing.contract.clean_run import CleanRun, Ending
 from raytx.testing.contract.flows import FlowCheck, Order
 from raytx.testing.contract.harness import ContractHarness, Setup

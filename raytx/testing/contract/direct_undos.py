@@ -10,17 +10,17 @@ from decimal import Decimal, InvalidOperation
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raytx.app_code.user_code import location_of
+from raytx.errors import ErrorCode
 from raytx.hazards.rules import Hazard, HazardRules
-from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.direct_steps import is_kept
-from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.contract.clean_run import DirectOrder
 from raytx.testing.contract.databases.joined_steps import Applied
 from raytx.testing.contract.harness import transaction_id
 from raytx.testing.contract.report import Rule, Verdicts
 from raytx.testing.contract.suspicions import Suspicion
 from raytx.testing.contract.undos import Changes, Watch, overwritten_cells
+from raytx.wire.direct_steps import is_kept
+from raytx.wire.messages import Kind
 
 if TYPE_CHECKING:
     from raytx.testing.contract.databases.lane_harness import LaneHarness

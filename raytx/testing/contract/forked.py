@@ -15,8 +15,8 @@ from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from typing import NoReturn
 
+from raytx.app_code.user_code import describe_failure
 from raytx.lending import patches
-from raytx.orchestrator.app_code.user_code import describe_failure
 
 # The process ends itself after this long without a result, even if its parent has been killed.
 SILENCE_S_MAX = 10

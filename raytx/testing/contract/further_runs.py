@@ -13,12 +13,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raytx.actors.runtime.service_kinds import operations_of
+from raytx.app_code.user_code import describe_failure
+from raytx.definitions.definition import Definition
+from raytx.definitions.flow import Flow, flows_run_by
+from raytx.errors import DefiniteError, OutsideCall
 from raytx.hazards.rules import Hazard
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.definitions.flow import Flow, flows_run_by
-from raytx.orchestrator.errors import DefiniteError, OutsideCall
-from raytx.orchestrator.wire.step_names import TURNS, StepKind, kind_of
 from raytx.testing.budget import has_time_for
 from raytx.testing.contract.branch import Branch, Origin, Visit, new_branch
 from raytx.testing.contract.clean_run import CleanRun, Operation, Starter, services_of
@@ -27,6 +26,7 @@ from raytx.testing.contract.flows import NO_COMMIT, Order
 from raytx.testing.contract.report import ContractReport, Verdicts
 from raytx.testing.contract.subflows import family_of, merged
 from raytx.testing.contract.suspicions import Suspicion, placed
+from raytx.wire.step_names import TURNS, StepKind, kind_of
 
 # The search for a state tries this many orders of each flow, and this many in all.
 _PROBES_PER_FLOW: Final = 4

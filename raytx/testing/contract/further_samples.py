@@ -15,9 +15,8 @@ from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.handlers.operation import Call, Operation
-from raytx.orchestrator.app_code.user_code import tracebacks_collected
-from raytx.orchestrator.errors import OutsideCall
-from raytx.orchestrator.wire.messages import Status
+from raytx.app_code.user_code import tracebacks_collected
+from raytx.errors import OutsideCall
 from raytx.testing.budget import checkpoint
 from raytx.testing.contract.clean_run import Recorded
 from raytx.testing.contract.further_runs import FurtherRuns
@@ -25,6 +24,7 @@ from raytx.testing.contract.harness import ContractHarness, Sample, SavedHolds, 
 from raytx.testing.contract.report import Rule
 from raytx.testing.contract.rules import ConflictingRequests, check_pair, check_sample
 from raytx.testing.outside import ProviderBooks, provider_books
+from raytx.wire.messages import Status
 
 # A started flow's handler may rely on what has come before it, and on running only once for its
 # input. So it may raise in a state that the check has made up, but not in the runs of its flow.

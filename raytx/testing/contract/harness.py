@@ -15,16 +15,20 @@ from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.under_test.local import LocalService
-from raytx.orchestrator.application.participant import HandlerCall, LocalParticipant, Participant
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.parameters import decode_named
-from raytx.orchestrator.values.plain import encode_unchecked
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import (
+from raytx.application.participant import HandlerCall, LocalParticipant, Participant
+from raytx.definitions.definition import decode_plain
+from raytx.definitions.service_kind import ServiceKind
+from raytx.errors import DefiniteError
+from raytx.storage.memory.journal import Journal
+from raytx.testing.clock import first_ms
+from raytx.testing.contract.report import Rule, Verdicts, differences, short
+from raytx.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
+from raytx.testing.outside import ProviderBooks, ProviderHold
+from raytx.values.codec import codec_of
+from raytx.values.parameters import decode_named
+from raytx.values.plain import encode_unchecked
+from raytx.wire.ids import make_id
+from raytx.wire.messages import (
     ALL_EXECUTIONS,
     SCHEMA_VERSION,
     Caution,
@@ -36,11 +40,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import encode
-from raytx.testing.clock import first_ms
-from raytx.testing.contract.report import Rule, Verdicts, differences, short
-from raytx.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
-from raytx.testing.outside import ProviderBooks, ProviderHold
+from raytx.wire.records import encode
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.handlers.operation import BoundService

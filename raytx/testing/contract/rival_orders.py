@@ -7,11 +7,10 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
 
-from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
-from raytx.orchestrator.application.app import App, rules_of
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.errors import OutsideCall
-from raytx.orchestrator.wire.direct_steps import is_kept
+from raytx.app_code.user_code import describe_failure, tracebacks_collected
+from raytx.application.app import App, rules_of
+from raytx.definitions.definition import decode_plain
+from raytx.errors import OutsideCall
 from raytx.testing.contract.clean_run import CleanRun
 from raytx.testing.contract.direct_undos import DirectUndos
 from raytx.testing.contract.harness import ContractHarness, Setup
@@ -27,6 +26,7 @@ from raytx.testing.contract.undos import (
     untouched,
 )
 from raytx.testing.databases.table_contents import TableReader, cells_of, differing_tables
+from raytx.wire.direct_steps import is_kept
 
 # The transactions of these checks are numbered from here, well after the opening's.
 _FIRST = 0x100_000

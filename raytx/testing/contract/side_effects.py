@@ -21,7 +21,7 @@ from pathlib import PurePath
 from types import FrameType
 from typing import Any
 
-from raytx.orchestrator.rpc.http_connections import Connections
+from raytx.rpc.http_connections import Connections
 
 _PLAIN = frozenset({type(None), bool, int, float, complex, str, bytes})
 _FIXED = (
@@ -74,18 +74,23 @@ _TELEMETRY = frozenset(
 _TIMERS = frozenset(
     {
         "raytx.actors.runtime.sql.sql_runner",
-        "raytx.orchestrator.app_code.cpu_limit",
+        "raytx.app_code.cpu_limit",
         "sqlalchemy.engine.default",
         "sqlalchemy.pool.base",
         "sqlalchemy.sql.compiler",
     }
 )
 _RUNTIME = (
-    "raytx.orchestrator.",
-    "raytx.admin.",
-    "raytx.lending.",
-    "raytx.client.",
-    "raytx.deploy.",
+    *(
+        "raytx.app_code.",
+        "raytx.application.",
+        "raytx.definitions.",
+        "raytx.values.",
+        "raytx.wire.",
+    ),
+    *("raytx.rpc.", "raytx.runtime.", "raytx.shared_policy.", "raytx.storage.", "raytx.telemetry."),
+    *("raytx.errors", "raytx.histogram", "raytx.patience", "raytx.retry", "raytx.orchestrator."),
+    *("raytx.admin.", "raytx.lending.", "raytx.client.", "raytx.deploy."),
     "raytx.actors.runtime.",
     "raytx.testing.",
     "raytx.checkers.",

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from raytx.actors.runtime.handler_state.quantities import shown
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.steps.locks import LockRow
-from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
+from raytx.definitions.asked import FlowStep
 from raytx.testing.contract.suspicions import Suspicion
+from raytx.wire.step_names import BUILT_IN, StepKind
 
 if TYPE_CHECKING:
     from raytx.testing.contract.databases.lane_harness import LaneHarness

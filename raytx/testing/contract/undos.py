@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+from raytx.app_code.user_code import location_of
+from raytx.application.app import App
+from raytx.definitions.asked import FlowStep
+from raytx.definitions.flow import Flow
+from raytx.errors import ErrorCode
 from raytx.hazards.rules import Hazard
-from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.moves import Commit, Next
-from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import NO_FIELDS
-from raytx.orchestrator.wire.records import Staged, StepAnswer
-from raytx.orchestrator.wire.step_names import OWN_SERVICE
 from raytx.testing.contract.clean_run import CleanRun
 from raytx.testing.contract.flows import FlowCheck, Path
 from raytx.testing.contract.subflows import Undone
 from raytx.testing.contract.suspicions import Suspicion
+from raytx.wire.messages import NO_FIELDS
+from raytx.wire.records import Staged, StepAnswer
+from raytx.wire.step_names import OWN_SERVICE
 
 Cells = Mapping[str, Any]
 # The old and new value of each cell that has changed.

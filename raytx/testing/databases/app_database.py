@@ -17,8 +17,8 @@ from weakref import WeakValueDictionary
 
 import psycopg
 
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.storage.postgres.connection import PostgresConnection, user_error
+from raytx.storage.postgres.url import DatabaseUrl
 from raytx.testing.databases.schema_scripts import read_script, run_script
 from raytx.testing.databases.scratch_database import (
     PREFIX,

@@ -24,10 +24,10 @@ from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import OF_SESSION, driver_options, options_of
 from raytx.actors.runtime.databases.mysql.statements import NOT_CODE
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
+from raytx.errors import DefiniteError, config_error
 from raytx.lending import patches
 from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
-from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.testing.databases.schema_scripts import read_script, schema_error
 from raytx.testing.databases.scratch_database import PREFIX
 from raytx.testing.databases.table_contents import TableReader

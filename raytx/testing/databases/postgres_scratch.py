@@ -25,11 +25,11 @@ from raytx.actors.runtime.databases.postgres.connection import link_to
 from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.postgres.requirements import check_database
 from raytx.actors.runtime.under_test.blocked_connections import exempting
+from raytx.errors import DefiniteError, config_error
 from raytx.lending import patches
 from raytx.lending.link import Link
 from raytx.lending.loan import Loan, SentStatement
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.storage.postgres.url import DatabaseUrl
 from raytx.testing.databases.app_database import AppDatabase, app_database
 from raytx.testing.databases.scratch_database import PREFIX
 from raytx.testing.databases.table_contents import TableReader

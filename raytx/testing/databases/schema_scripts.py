@@ -6,9 +6,9 @@ from typing import Final
 
 import psycopg
 
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection, describe, may_pass
-from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, encoding_of
+from raytx.errors import DefiniteError, config_error
+from raytx.storage.postgres.connection import PostgresConnection, describe, may_pass
+from raytx.values.text_files import BYTE_ORDER_MARK, encoding_of
 
 # pg_dump encloses its output in these psql commands.
 _RESTRICT: Final = re.compile(r"^\\(un)?restrict[ \t]+\w+[ \t\r]*$", re.MULTILINE)

@@ -31,15 +31,15 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from raytx.actors.runtime.under_test.blocked_connections import allow
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
-from raytx.orchestrator.storage.app_sql import Timeouts
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.postgres.app_transaction import READ_ONLY, ROLLBACK, AppTransaction
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection, describe, user_error
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.values.codec import encode_plain
+from raytx.errors import DefiniteError, ErrorCode, config_error, unreachable_error
+from raytx.storage.app_sql import Timeouts
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.storage.postgres.app_transaction import READ_ONLY, ROLLBACK, AppTransaction
+from raytx.storage.postgres.connection import PostgresConnection, describe, user_error
+from raytx.storage.postgres.url import DatabaseUrl
 from raytx.testing.databases.schema_scripts import read_script, run_script, schema_error
+from raytx.values.codec import encode_plain
 
 # The name prefix of scratch databases and scratch schemas.
 PREFIX: Final = "raytx_test_"

@@ -9,7 +9,7 @@ from raytx.actors.runtime.databases.adapters.sql_methods import (
     methods_with_connection,
 )
 from raytx.actors.runtime.databases.dialect import MYSQL, OF_DRIVER, POSTGRES, name_in_options
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.errors import DefiniteError, config_error
 
 
 def server_for(service: Any, *, has_postgres: bool, has_mysql: bool) -> str:

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from raytx.orchestrator.storage.sqlite.disk import Connection, Files
+from raytx.storage.sqlite.disk import Connection, Files
 from raytx.testing.disk.device import Crashed, Device
 from raytx.testing.disk.sqlite_vfs import SimulatedFiles, open_connection
 

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, cast
 
 import apsw
 
-from raytx.orchestrator.storage.sqlite.disk import (
+from raytx.storage.sqlite.disk import (
     STATEMENTS_MAX,
     WAL_PAGES,
     Connection,
@@ -52,7 +52,7 @@ _NEW_NAMES: Final = apsw.SQLITE_OPEN_WAL | apsw.SQLITE_OPEN_MAIN_JOURNAL
 
 
 class SimulatedFiles:
-    """The files port over a simulated disk; see `raytx.orchestrator.storage.sqlite.disk.Files`."""
+    """The files port over a simulated disk; see `raytx.storage.sqlite.disk.Files`."""
 
     def __init__(self, disk: Device) -> None:
         self._disk = disk

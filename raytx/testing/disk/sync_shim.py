@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 
 _SOURCE = Path(__file__).with_suffix(".c")
 _RECORD = "SYNC_SHIM_RECORD"

@@ -15,8 +15,8 @@ from raytx.actors.runtime.databases.attributes import has_engine
 from raytx.actors.runtime.databases.connector import url_variable
 from raytx.actors.runtime.databases.dialect import MYSQL, name_in_url, name_of
 from raytx.actors.runtime.databases.postgres.engines import engine_of
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.application.app import App
+from raytx.errors import DefiniteError, config_error
 from raytx.project.settings import Project
 from raytx.testing.databases.schema_scripts import read_script, run_script
 from raytx.testing.databases.scratch_database import PREFIX, STAND_IN

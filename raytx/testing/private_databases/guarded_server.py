@@ -20,7 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 from raytx.project.env_file import LIBPQ_VARIABLE
 from raytx.testing.postgres_server import FOR_SERVICES, PORT, USER, PostgresServer
 

@@ -12,11 +12,11 @@ import psycopg
 
 from raytx.actors.runtime.databases.attributes import has_engine
 from raytx.actors.runtime.databases.dialect import POSTGRES
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection, describe
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.errors import DefiniteError, config_error
 from raytx.project.env_file import leading_nowhere
 from raytx.project.settings import Project
+from raytx.storage.postgres.connection import PostgresConnection, describe
+from raytx.storage.postgres.url import DatabaseUrl
 from raytx.testing.databases.scratch_servers import server_for
 from raytx.testing.private_databases.guarded_server import (
     LOOPBACK,

@@ -4,14 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
-from raytx.orchestrator.wire.messages import (
-    ClientBatch,
-    CommandBatch,
-    Inquiry,
-    OutcomeBatch,
-    ReplyBatch,
-)
+from raytx.wire.log_messages import AppendReply, AppendRequest
+from raytx.wire.messages import ClientBatch, CommandBatch, Inquiry, OutcomeBatch, ReplyBatch
 
 COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 REQUESTS = msgspec.msgpack.Decoder(ClientBatch)

@@ -6,7 +6,7 @@ import re
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 from raytx.testing.simulation.seeded_random import SeededRandom
 
 OPEN_MAX = 4_096

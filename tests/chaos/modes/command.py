@@ -9,11 +9,11 @@ from chaos.modes.databases import KilledWorkers, PlannedOnDatabases, ReplicasOnD
 from chaos.modes.lost_nodes import Partitions, Zombies
 from raytx.cli.chaos import ChaosCommand
 from raytx.cli.load import KeptData
+from raytx.errors import invalid_input
 from raytx.loadgen.chaos.campaign import Fault
 from raytx.loadgen.chaos.faults import choose_fault
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.workloads.apps import APPEND
-from raytx.orchestrator.errors import invalid_input
 
 
 @dataclass(frozen=True, kw_only=True)

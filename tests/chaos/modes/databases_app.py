@@ -5,10 +5,10 @@ from typing import Any, Final
 
 from raytx.actors.database_service import DatabaseService
 from raytx.actors.service import Refused
+from raytx.application.app import App
 from raytx.checkers import list_append
 from raytx.checkers.list_append import Operations, Reads
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.definitions.flow import Flow
 
 SCHEMA: Final = "CREATE TABLE lists (key text PRIMARY KEY, items bigint[] NOT NULL)"
 # A read appends nothing. It still locks its row, which makes the flows serializable.

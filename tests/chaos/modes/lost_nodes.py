@@ -16,7 +16,7 @@ from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import send
 from raytx.loadgen.chaos.ray_cluster import SHARD, STORE, RayCluster, RayNode
 from raytx.loadgen.chaos.recovery_times import InjectedFault, is_waited_for
-from raytx.orchestrator.storage.processes import ProcessId, is_alive, wait_for_exit
+from raytx.storage.processes import ProcessId, is_alive, wait_for_exit
 
 
 class _LostNodes(Fault):

@@ -5,7 +5,7 @@ from contextlib import suppress
 from enum import StrEnum
 from typing import Self
 
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.errors import DefiniteError, config_error
 
 
 class Drop(StrEnum):

@@ -11,9 +11,9 @@ from chaos.modes.databases_app import SCHEMA
 from raytx.checkers.list_append import SIDES, Operations
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.evidence import Evidence
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record
 from raytx.testing.postgres_server import PostgresServer
+from raytx.values.codec import codec_of
+from raytx.wire.records import Begun, Decided, Decision, Record
 
 _END_SESSIONS = """SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
 WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"""

@@ -9,10 +9,10 @@ from raytx.loadgen.chaos.campaign import ROUND_S, Fault
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault
-from raytx.orchestrator.patience import Patience, stretched
-from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.orchestrator.telemetry.metrics import total
-from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
+from raytx.patience import Patience, stretched
+from raytx.rpc.transport import service_of_worker
+from raytx.telemetry.metrics import total
+from raytx.wire.statuses import ActorStatus, read_statuses
 
 _POLL_S = 0.5
 

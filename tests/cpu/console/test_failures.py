@@ -11,10 +11,10 @@ from raytx.console import pages
 from raytx.console.failures import READ_MAX, RECENT_MS, raised_in
 from raytx.console.queries import Queries
 from raytx.console.security import Access
-from raytx.orchestrator.definitions.settings import LogLevel
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
-from raytx.orchestrator.wire.records import Decided, Decision, Ended
+from raytx.definitions.settings import LogLevel
+from raytx.storage.data_directory import DataDirectory
+from raytx.telemetry.event_log import configure_logging, log_event
+from raytx.wire.records import Decided, Decision, Ended
 from unit.console.site import HOSTILE, ConsoleSite, begun, transaction_id, write_log
 
 PLACE = "stock.py, line 7, in prepare_receive"

@@ -6,13 +6,13 @@ import re
 import pytest
 
 from raytx.console.security import Access
-from raytx.orchestrator.definitions.settings import LogLevel
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act
+from raytx.definitions.settings import LogLevel
+from raytx.errors import DefiniteError, IndefiniteError
+from raytx.storage.data_directory import DataDirectory
+from raytx.telemetry.event_log import configure_logging, log_event
+from raytx.telemetry.metrics import MetricsSnapshot
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act
 from unit.console.site import (
     BEGAN_MS,
     HOSTILE,

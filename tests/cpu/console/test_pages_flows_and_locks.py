@@ -17,8 +17,8 @@ from raytx import Event
 from raytx.console import event_form
 from raytx.console.event_form import fields_of
 from raytx.console.security import Access
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.storage.data_directory import DataDirectory
 from unit.console import market
 from unit.console.market import (
     AWAKE,

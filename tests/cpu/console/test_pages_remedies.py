@@ -12,11 +12,11 @@ from raytx.admin.health.deployment_rules import describe_loss
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import Observed
 from raytx.console.security import Access
-from raytx.orchestrator.errors import CATALOGUE, ErrorCode, parked_remedy_of
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import Loss
+from raytx.errors import CATALOGUE, ErrorCode, parked_remedy_of
 from raytx.orchestrator.transaction_log.queries import Backlog
-from raytx.orchestrator.wire.records import Decided, Decision, Parked
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import Loss
+from raytx.wire.records import Decided, Decision, Parked
 from unit.console.site import BEGAN_MS, ConsoleSite, begun, transaction_id, write_log
 
 CODES = [*map(str, ErrorCode), "MAILBOX_FULL"]

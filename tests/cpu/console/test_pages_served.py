@@ -5,8 +5,8 @@ import re
 import pytest
 
 from raytx.console.security import Access
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.records import Parked
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.records import Parked
 from unit.console.site import BEGAN_MS, ConsoleSite, begun, form_token, transaction_id, write_log
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from manual import ROOT
 from raytx import Abort, Saga, Step
+from raytx.definitions.definition import encode_plain
 from raytx.orchestrator.core.policy import locks, yielding
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import Kind, Status, Tick
+from raytx.wire.messages import Kind, Status, Tick
 from rules_page import kind_and_options, table
 from simulation.held_shop import (
     BROKEN,

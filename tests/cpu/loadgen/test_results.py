@@ -19,6 +19,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from raytx.cli.main import cli
+from raytx.errors import DefiniteError
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
 from raytx.loadgen.clients.measurements import Tally
@@ -41,7 +42,6 @@ from raytx.loadgen.results.schema import (
 from raytx.loadgen.results.summary import Summary, marks_of, seconds_of
 from raytx.loadgen.results.sweep import Sweep
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import DefiniteError
 
 NS = 1_000_000_000
 BEGIN_NS = 5 * NS

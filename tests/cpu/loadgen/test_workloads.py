@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from raytx.errors import DefiniteError
 from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
 from raytx.loadgen.load_plan import LoadPlan, app_for, prepare
 from raytx.loadgen.workloads.custom_flow import NEXT_SAMPLE, AppOpeningFeed, Samples, take_samples
 from raytx.loadgen.workloads.retail import SKUS, LineRange, OrderProfile, make_baskets
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import DefiniteError
 from two_banks import app as bank
 from unit.actors.shop.shop_in_process import Shop
 

@@ -13,10 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from raytx.errors import DefiniteError
 from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.online_retail_csv import ORDERS_AHEAD, read_trace
-from raytx.orchestrator.errors import DefiniteError
 from raytx.tables import table
 from unit.loadgen.order_files import HEADER, save, text, typed
 from unit.loadgen.workbook_file import write_workbook

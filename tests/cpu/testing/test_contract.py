@@ -20,8 +20,8 @@ from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.actors.runtime.under_test.local import LocalService
 from raytx.actors.shop.inventory import Inventory
 from raytx.actors.shop.saga import app
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import DefiniteError
+from raytx.application.app import App
+from raytx.errors import DefiniteError
 from raytx.testing import check_app, check_service
 from raytx.testing.contract.report import Rule
 from raytx.testing.contract.side_effects import NondeterminismCheck

@@ -45,9 +45,9 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.deploy.databases.own_databases import need_for_votes
 from raytx.doctor.own_databases import examine_need
 from raytx.orchestrator.core.flows.driver import FlowDriver
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import first_execution
 from raytx.testing.postgres_server import PostgresServer
+from raytx.wire.ids import make_id
+from raytx.wire.messages import first_execution
 
 pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level]
 CAPTURED = ["prepare card", "commit card"]

@@ -10,9 +10,9 @@ from databases.dialects import new_database
 from databases.incidents import purchase
 from polling import WAIT_S
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 
 
 def format_of(data):

@@ -12,7 +12,7 @@ from polling import WAIT_S, until
 from raytx import App, DatabaseService, Flow, Tx, connect
 from raytx.deploy.databases.open_votes import live_reports
 from raytx.lending.loan import LOAN
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 TABLES = """
 CREATE TABLE visits (number serial);

@@ -12,9 +12,9 @@ from raytx.actors.runtime.databases.postgres.connection import DatabaseConnectio
 from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, Receipt, Seal
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.orchestrator.storage.app_sql import Timeouts
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.ids import make_id, oldest_id
+from raytx.storage.app_sql import Timeouts
+from raytx.storage.place import Loss
+from raytx.wire.ids import make_id, oldest_id
 
 HOUR_MS = 3_600_000
 VOTE = ExecutionId(make_id(1, 0, 1, 1), 1)

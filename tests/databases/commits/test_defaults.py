@@ -33,8 +33,8 @@ from raytx import (
 )
 from raytx.actors.runtime.databases.port import SpecialCase
 from raytx.actors.runtime.databases.postgres.errors import diagnose
-from raytx.orchestrator.application.app import needs_votes
-from raytx.orchestrator.storage.engines import place_at
+from raytx.application.app import needs_votes
+from raytx.storage.engines import place_at
 from raytx.testing import with_fakes
 from raytx.testing.postgres_server import PostgresServer
 

@@ -18,7 +18,7 @@ from raytx.actors.runtime.databases.lanes import threads
 from raytx.actors.runtime.databases.lanes.logins import Logins
 from raytx.actors.runtime.databases.protocol import room
 from raytx.deploy.databases.connection_need import Instances, connection_warnings
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 # One watches the database. Another finishes transactions, once that has been needed.
 OWN_CONNECTIONS = 2

@@ -10,9 +10,9 @@ from databases.dialects import new_database, sql
 from polling import WAIT_S, until
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.values.codec import encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind
 
 FIRST, SECOND = (make_id(number, 0, 0, 0) for number in (1, 2))
 

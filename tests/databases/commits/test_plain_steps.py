@@ -27,7 +27,7 @@ from raytx import (
     StepError,
 )
 from raytx.actors.runtime.queries.query_steps import FAKES_DATABASE
-from raytx.orchestrator.values.codec import codec_of
+from raytx.values.codec import codec_of
 
 BALANCE = "SELECT balance FROM accounts WHERE id = 0"
 GO = Event("go", None)

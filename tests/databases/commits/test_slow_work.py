@@ -12,10 +12,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from databases.banks import Bank, sql, transfer
 from polling import WAIT_S, until
 from raytx import DefiniteError, StepError
+from raytx.app_code import cpu_limit
 from raytx.deploy.databases.open_votes import await_callbacks, live_reports
 from raytx.lending.loan import LOAN
-from raytx.orchestrator.app_code import cpu_limit
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 pytestmark = pytest.mark.each_dialect
 

@@ -13,7 +13,7 @@ from databases.busy_shop import SCHEMA, TAKE, Order
 from databases.dialects import new_database, sql
 from polling import WAIT_S, until
 from raytx import connect
-from raytx.orchestrator.shared_policy.services import LOST_RUNS_TO_ALONE
+from raytx.shared_policy.services import LOST_RUNS_TO_ALONE
 
 ON_RAY = pytest.param(False, marks=[pytest.mark.slow, pytest.mark.on_ray], id="on Ray")
 

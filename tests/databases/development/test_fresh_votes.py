@@ -8,7 +8,7 @@ from raytx import DefiniteError
 from raytx.actors.runtime.databases.access import DatabaseAccess
 from raytx.cli.dev.app_process import start_afresh
 from raytx.cli.dev.folder import NOTES, DevFolder
-from raytx.orchestrator.errors import unreachable_error
+from raytx.errors import unreachable_error
 
 pytestmark = pytest.mark.slow
 

@@ -22,7 +22,7 @@ from raytx import (
     Tx,
 )
 from raytx.hazards.rules import hazard_in
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing import given, provider_books, with_fakes
 from raytx.testing.contract import flows
 from raytx.testing.run_all import CheckPlan, run_all

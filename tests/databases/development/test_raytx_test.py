@@ -12,14 +12,14 @@ from sqlalchemy.orm import Session
 from databases.banks import SCHEMA, Bank, Cards, Points, Script, new_database, sql, transfer
 from databases.stacks import DRIVERS, new_engine
 from raytx import App, DatabaseService, DefiniteError, Flow, Refused, StepError
-from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.wire.reasons import CURES
+from raytx.storage.postgres.url import find_url
 from raytx.testing.contract import flows
 from raytx.testing.contract.check import check_app
 from raytx.testing.contract.databases.database_harness import database_harnesses
 from raytx.testing.contract.report import Rule
 from raytx.testing.databases.scratch_database import filled_database
 from raytx.testing.run_all import CheckPlan, run_all
+from raytx.wire.reasons import CURES
 
 NEW_ID = "INSERT INTO entries DEFAULT VALUES RETURNING id"
 

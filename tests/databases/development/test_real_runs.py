@@ -34,7 +34,7 @@ from raytx import (
 )
 from raytx.lending.silence import watcher
 from raytx.lending.watched_threads import WATCHED
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing import FinalState, given, load_project, provider_books, run_all
 from raytx.testing.contract import flows
 from raytx.testing.run_all import CheckPlan

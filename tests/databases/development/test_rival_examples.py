@@ -29,15 +29,15 @@ from raytx import (
     WebService,
 )
 from raytx.hazards.rules import hazard_in
-from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.records import StepAnswer
+from raytx.storage.postgres.url import find_url
 from raytx.testing import ContractReport
 from raytx.testing.contract import flows
 from raytx.testing.race_check import with_races
 from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation.databases.real_jobs import RealJobs
 from raytx.testing.simulation.databases.real_runs import Servers
+from raytx.values.codec import encode_plain
+from raytx.wire.records import StepAnswer
 
 SCHEMA = """
 CREATE TABLE courses (id int PRIMARY KEY, free int);

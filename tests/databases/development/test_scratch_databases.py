@@ -8,7 +8,7 @@ import pytest
 
 from databases.errands import Errand, errands_app
 from polling import until
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing import Project, given, load_project
 from raytx.testing.databases.app_database import AppDatabase, app_database
 from raytx.testing.databases.schema_scripts import read_script
@@ -96,7 +96,7 @@ POLICY = "CREATE POLICY own ON public.stock {}USING (tenant = 'north');\n"
 KILLED_RUN = """
 import os, sys
 from pathlib import Path
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing.databases.app_database import app_database
 
 with app_database(find_url(sys.argv[1]), Path(sys.argv[2]), ordinary_role=True) as database:

@@ -12,8 +12,8 @@ from polling import WAIT_S, until
 from raytx import Abort, App, DefiniteError, Flow, Refused, Settings, StepError, Subflow
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
 from raytx.actors.runtime.steps import ledger
-from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.testing.postgres_server import PostgresServer
+from raytx.wire.messages import Kind, Status
 
 pytestmark = pytest.mark.each_dialect
 

@@ -10,7 +10,7 @@ from databases.tills import A_DAY, JOURNAL, DirectTill, Till
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, Flow
 from raytx.doctor.own_databases import SLOTS, examine_servers
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing.contract import flows
 from raytx.testing.postgres_server import PostgresServer
 from raytx.testing.run_all import CheckPlan, run_all

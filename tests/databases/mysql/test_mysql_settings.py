@@ -20,7 +20,7 @@ from raytx.actors.runtime.databases.mysql.errors import UnfitServer
 from raytx.actors.runtime.databases.mysql.link import check_version
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.doctor.own_databases import examine_servers
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing.contract import flows
 from raytx.testing.contract.report import Rule
 from raytx.testing.run_all import CheckPlan, run_all

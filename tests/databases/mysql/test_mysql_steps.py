@@ -19,9 +19,9 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, FailureCause, Receipt
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.hazards.rules import HazardRules
-from raytx.orchestrator.storage.app_sql import Timeouts
-from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.receipt_names import ChildName
+from raytx.storage.app_sql import Timeouts
+from raytx.wire.ids import oldest_id
+from raytx.wire.receipt_names import ChildName
 from raytx_web import after_commit
 
 NOTES = "CREATE TABLE notes (name varchar(20) PRIMARY KEY, parent varchar(20))"

@@ -7,7 +7,7 @@ from databases.incidents import purchase
 from polling import WAIT_S, until
 from raytx import IndefiniteError, ServiceAudit
 from raytx.admin.data.backup import copy_deployment
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 pytestmark = pytest.mark.each_dialect
 

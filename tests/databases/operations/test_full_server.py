@@ -13,9 +13,9 @@ from raytx import App, DatabaseService, Flow, RaytxError, Service, Tx, connect
 from raytx.actors.runtime.databases.connector import server_of
 from raytx.admin.audit import auditor
 from raytx.admin.audit.auditor import audit
-from raytx.orchestrator.storage import connection_limit
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres import reader_pool
+from raytx.storage import connection_limit
+from raytx.storage.engines import place_at
+from raytx.storage.postgres import reader_pool
 from raytx.testing.postgres_server import PostgresServer
 
 ROLES = (f"full{number}" for number in count())

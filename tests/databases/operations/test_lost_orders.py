@@ -16,11 +16,11 @@ from raytx.actors.runtime.databases.protocol import entries
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, Receipt
 from raytx.admin.deployed import open_log
 from raytx.deploy.databases import own_databases
+from raytx.errors import config_error
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
-from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.wire.ids import began_ms_of, oldest_id
+from raytx.wire.receipt_names import OrderName
 
 pytestmark = pytest.mark.each_dialect
 

@@ -9,7 +9,7 @@ from raytx import App, DefiniteError, connect
 from raytx.admin.transactions.waits import lock_waiters
 from raytx.deploy.databases.open_votes import finish_votes
 from raytx.doctor.own_databases import examine_own_databases
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.wire.statuses import read_statuses
 
 pytestmark = pytest.mark.each_dialect
 

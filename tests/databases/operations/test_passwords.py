@@ -11,11 +11,11 @@ from databases.banks import new_database, sql
 from databases.incidents import purchase
 from polling import WAIT_S
 from raytx import DefiniteError
+from raytx.application.app import load_app
 from raytx.deploy.code_copy import copy_code
 from raytx.deploy.databases.own_databases import password_warnings
 from raytx.deploy.launch import check_opening
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 
 CANARY = "canary-5f1c9e"
 APP = """

@@ -9,7 +9,7 @@ import pytest
 from databases.banks import new_database, sql, transfer
 from databases.incidents import purchase
 from polling import WAIT_S, until
-from raytx.orchestrator.wire.messages import EXECUTIONS_PER_WAKE, first_execution
+from raytx.wire.messages import EXECUTIONS_PER_WAKE, first_execution
 
 pytestmark = pytest.mark.each_dialect
 

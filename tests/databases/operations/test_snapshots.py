@@ -9,8 +9,8 @@ from databases.banks import transfer
 from raytx import connect
 from raytx.deploy import record as records
 from raytx.deploy.databases.own_databases import refuse_connected_original
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.engines import place_at
+from raytx.errors import DefiniteError
+from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 
 
@@ -68,7 +68,7 @@ def test_an_operator_cannot_decide_votes_while_a_copy_counts_as_running(
     rig, ops, servers, monkeypatch
 ):
     monkeypatch.setattr(records, "UNCONFIRMED_S_MAX", 0)
-    monkeypatch.setattr("raytx.orchestrator.storage.postgres.lease.LEASE_S", 0)
+    monkeypatch.setattr("raytx.storage.postgres.lease.LEASE_S", 0)
     production, staging = servers
     rig.data = production.url
     with ops.stalled() as transaction:

@@ -13,7 +13,7 @@ from integration.project_commands import raytx
 from polling import WAIT_S
 from raytx import DefiniteError, connect
 from raytx.deploy.reloads import reload
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 from signals import send_signal
 
 pytestmark = pytest.mark.slow

@@ -29,8 +29,8 @@ def late(key, value):
 
     import ray
     from raytx.deploy.check.migration_check import applied_migrations
-    from raytx.orchestrator.errors import config_error
-    from raytx.orchestrator.storage.engines import place_at
+    from raytx.errors import config_error
+    from raytx.storage.engines import place_at
 
     if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
         end_s = time.monotonic() + 60

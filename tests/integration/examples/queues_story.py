@@ -28,7 +28,7 @@ from brokers import (
 from manual import write_examples
 from polling import WAIT_S, until
 from raytx import TransactionQuery
-from raytx.orchestrator.storage.processes import wait_for_exit
+from raytx.storage.processes import wait_for_exit
 from signals import send_signal
 
 OUTAGE_S = 60

@@ -31,8 +31,8 @@ from marketplace_example import SOURCE, order, write_copy
 from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.engines import place_at
 
 pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
 pytestmark = [

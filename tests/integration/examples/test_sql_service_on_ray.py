@@ -13,8 +13,8 @@ from integration.shop import running
 from polling import WAIT_S
 from raytx import FaultSettings, Settings, SqlService
 from raytx.admin.audit.auditor import audit
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.engines import place_at
 from signals import send_signal
 from sql_example import FILES, PAGE, own_tables
 

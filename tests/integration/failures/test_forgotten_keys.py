@@ -37,8 +37,8 @@ from raytx import (
 )
 from raytx.actors.runtime.providers.key_ages import _RunningClock
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.messages import Kind
+from raytx.storage.engines import place_at
+from raytx.wire.messages import Kind
 
 HOUR_MS = 3_600_000
 FORGOTTEN = "E_KEY_FORGOTTEN"

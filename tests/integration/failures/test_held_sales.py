@@ -21,10 +21,10 @@ from raytx import (
     Subflow,
     Tx,
 )
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres import recent_orders
 from raytx.orchestrator.transaction_log.lost_orders import are_sales_held, listed_marks
 from raytx.serve import create_app
+from raytx.storage.engines import place_at
+from raytx.storage.postgres import recent_orders
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 # ruff: noqa: F811 - the tests take the fixture

@@ -9,7 +9,7 @@ from polling import WAIT_S, until
 from providers.payment_provider import PaymentProvider, serving
 from raytx import Operator, RefusedForNowError, Settings, TransactionQuery
 from raytx.admin.data.backup import back_up
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 pytestmark = pytest.mark.slow

@@ -20,9 +20,9 @@ from integration.billing_app import Bill
 from polling import WAIT_S, until
 from raytx import App, Event, Flow, IndefiniteError, Operator, Tx
 from raytx.console.security import Access
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import Loss, Place
 from raytx.serve import create_app
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import Loss, Place
 from unit.console.site import ConsoleSite, form_token
 
 # ruff: noqa: F811 - the tests take the fixture

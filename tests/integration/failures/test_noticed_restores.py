@@ -27,11 +27,11 @@ from raytx import (
     connect,
 )
 from raytx.cli.main import cli
-from raytx.orchestrator.storage import outside_marks
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.wire.runs import of_start
+from raytx.storage import outside_marks
+from raytx.storage.engines import place_at
+from raytx.storage.tables import SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
+from raytx.wire.runs import of_start
 
 
 class Order(BaseModel):

@@ -26,7 +26,7 @@ from raytx import (
     Settings,
     connect,
 )
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from signals import send_signal
 
 REHEARSAL = Settings(rehearsal=True)

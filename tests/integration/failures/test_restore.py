@@ -18,8 +18,8 @@ from polling import WAIT_S, until
 from postgres_storage.dumps import dump
 from raytx import App, Client, DefiniteError, Flow, IndefiniteError, Tx, connect
 from raytx.deploy.record import unreachable
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
+from raytx.storage.engines import place_at
 
 # ruff: noqa: F811 - the tests take the fixture
 

@@ -16,9 +16,9 @@ from polling import WAIT_S, until
 from raytx import TransactionQuery
 from raytx.admin.data import loss_advice
 from raytx.admin.deployed import open_log
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.log_messages import ScheduleState
-from raytx.orchestrator.wire.records import Act
+from raytx.storage.engines import place_at
+from raytx.wire.log_messages import ScheduleState
+from raytx.wire.records import Act
 
 # ruff: noqa: F811 - the tests take the fixture
 

@@ -15,9 +15,9 @@ from raytx import Outcome, Settings
 from raytx.admin.health.advice import Severity
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import observe
-from raytx.orchestrator.errors import RefusedForNowError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.errors import RefusedForNowError
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.statuses import read_statuses
 from signals import send_signal
 
 SETTINGS = Settings(breaker_failures=5, breaker_silent_ms=300, breaker_probe_ms=200)

@@ -16,8 +16,8 @@ from polling import WAIT_S, until
 from raytx import Operator, Settings, TransactionQuery, connect
 from raytx.actors.runtime.inquiries import late_rollbacks
 from raytx.cli.main import cli
-from raytx.orchestrator.shared_policy import late_requests
-from raytx.orchestrator.storage.engines import place_at
+from raytx.shared_policy import late_requests
+from raytx.storage.engines import place_at
 from signals import send_signal
 
 APP = "integration.hotel_app:app"

@@ -6,11 +6,11 @@ import pytest
 
 from integration.load_command import raytx
 from integration.shop import running
+from raytx.application.app import load_app
 from raytx.checkers.serial_replay import replay_serially
 from raytx.loadgen.checker.report import Invariant
 from raytx.loadgen.checker.stores import open_stores
 from raytx.loadgen.results.schema import LoadResult
-from raytx.orchestrator.application.app import load_app
 
 
 @pytest.mark.slow

@@ -6,11 +6,11 @@ import pytest
 
 from integration.load_command import raytx
 from integration.shop import running
+from raytx.errors import RaytxError
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import driver_processes
 from raytx.loadgen.results.schema import LoadResult, read_results
-from raytx.orchestrator.errors import RaytxError
 
 
 def loaded(*arguments):

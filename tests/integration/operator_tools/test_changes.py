@@ -35,14 +35,14 @@ from raytx import (
     connect,
 )
 from raytx.actors.shop.serializable import app as serializable_shop
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT
-from raytx.orchestrator.storage.tables import LogChanges
 from raytx.orchestrator.transaction_log import commits
 from raytx.orchestrator.transaction_log.positions import OwnBranch, Positions
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.serve import Token
 from raytx.serve.changes import change_page
+from raytx.storage.engines import place_at
+from raytx.storage.log_rows import EXPIRED_COMMIT
+from raytx.storage.tables import LogChanges
 from unit.serve.api import caller
 
 # ruff: noqa: F811 - the tests take the fixture

@@ -19,9 +19,9 @@ from integration.console_browser import (
 from integration.shop import running
 from polling import WAIT_S, until
 from raytx.admin.audit.auditor import audit
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.data_directory import DataDirectory
 
 pytest.importorskip(
     "playwright.sync_api", reason="the console's test in a browser needs playwright"

@@ -18,8 +18,8 @@ from integration.shop import running
 from polling import WAIT_S
 from raytx import OutcomeKind, Settings
 from raytx.admin.audit.auditor import audit
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.data_directory import DataDirectory
 from unit.cli.operator_commands import run
 from unit.console import market
 

@@ -18,9 +18,9 @@ from integration.sellers_app import Paid, approved
 from integration.sellers_rig import APP, SellersMarket
 from integration.shop import running
 from polling import WAIT_S, until
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.policy.parking import ENDS, End
-from raytx.orchestrator.errors import ErrorCode
 
 CALLS = ("hold", "slot", "pay", "fee", "capture", "bonus")
 FORGOTTEN = "E_KEY_FORGOTTEN"

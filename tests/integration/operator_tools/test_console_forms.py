@@ -18,11 +18,11 @@ from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.telemetry.event_log import Traceback
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.errors import DefiniteError
+from raytx.histogram import Histogram
+from raytx.storage.data_directory import DataDirectory
+from raytx.telemetry.event_log import Traceback
+from raytx.telemetry.metrics import MetricsSnapshot
 from raytx.web_safety.token_file import AccessToken
 from unit.console import market
 from unit.console.site import (

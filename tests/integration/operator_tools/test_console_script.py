@@ -18,7 +18,7 @@ from integration.console_browser import (
 from raytx.cli import web
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.security import Access
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 from raytx.web_safety.token_file import AccessToken
 from unit.console.site import ConsoleSite, attach, transaction_id, usual_records, write_log
 

@@ -14,8 +14,8 @@ from integration.user_programs import run
 from polling import WAIT_S, until
 from raytx import FaultSettings, Settings
 from raytx.actors.runtime import service_traffic
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.telemetry import traffic_log
+from raytx.storage.engines import place_at
+from raytx.telemetry import traffic_log
 
 APP = "integration.talkative_app:app"
 SHOPS = ["raytx.actors.shop:app", "raytx.actors.shop.saga:app"]

@@ -8,10 +8,10 @@ import pytest
 
 from integration.shop import Shop, order
 from polling import WAIT_S
+from raytx.definitions.settings import Settings
 from raytx.deploy.processes.ray_head import _Connection
 from raytx.deploy.processes.ray_logs import session_of
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.telemetry.metrics import series, total
+from raytx.telemetry.metrics import series, total
 
 SETTINGS = Settings(metrics_ms=100)
 

@@ -15,11 +15,11 @@ from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.operator import ActionStatus, Operator
 from raytx.admin.timeline.history import timeline
 from raytx.client.client import Client
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.messages import ActKind
+from raytx.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.wire.messages import ActKind
 
 WHO = "ann@desk"
 

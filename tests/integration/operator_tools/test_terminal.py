@@ -12,9 +12,9 @@ from integration.shop import POOR, Shop, order
 from polling import WAIT_S
 from raytx.cli.main import cli
 from raytx.cli.top import frame, view
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
-from raytx.orchestrator.wire.statuses import read_statuses
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.wire.statuses import read_statuses
 
 
 def test_top_shows_current_activity(shop: Shop) -> None:

@@ -8,9 +8,9 @@ from integration.two_machines import Site, draw
 from integration.two_machines import site as site
 from raytx import connect
 from raytx.deploy.start_stop import bring_down
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import is_outdated
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import is_outdated
+from raytx.storage.postgres.reader_pool import borrowed
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,9 @@ from integration.shop import Shop, order
 from polling import WAIT_S
 from raytx import FaultSettings, OutcomeKind, RefusedForNowError, Settings
 from raytx.deploy.connection.drain import drain, resume
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.data_directory import DataDirectory
 from signals import send_signal
 
 SETTINGS = Settings(shards=2, faults={"shipping": FaultSettings(latency_ms=6_000)})

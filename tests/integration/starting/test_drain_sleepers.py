@@ -13,8 +13,8 @@ from polling import WAIT_S
 from raytx import connect
 from raytx.cli.lifecycle import _report_lines
 from raytx.deploy.connection.drain import drain
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
+from raytx.storage.data_directory import DataDirectory
 
 
 def sleepers(place: DataDirectory) -> int:

@@ -8,8 +8,8 @@ import pytest
 
 from integration import versions_app
 from raytx.deploy.supervisor.deployment import _modules, start_deployment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.data_directory import DataDirectory
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ import pytest
 from app_folders import in_own_folder
 from polling import WAIT_S
 from raytx import connect
-from raytx.orchestrator.storage.processes import is_alive, wait_for_exit
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.storage.processes import is_alive, wait_for_exit
 from signals import send_signal
 
 

@@ -31,9 +31,9 @@ from raytx.deploy.connection.attachment import attach
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.processes.leftovers import processes_of_head
 from raytx.deploy.processes.ray_logs import session_of
-from raytx.orchestrator.storage.processes import is_alive, wait_for_exit
-from raytx.orchestrator.telemetry.prometheus import TARGETS
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
+from raytx.storage.processes import is_alive, wait_for_exit
+from raytx.telemetry.prometheus import TARGETS
 from signals import send_signal
 
 pytestmark = pytest.mark.slow

@@ -15,9 +15,9 @@ from built_commands import build_cli
 from integration.shop import running
 from polling import WAIT_S
 from raytx import Client, IndefiniteError, Settings, connect
-from raytx.orchestrator.definitions.settings import Transport
-from raytx.orchestrator.storage.place import WEBHOOKS
+from raytx.definitions.settings import Transport
 from raytx.serve import create_app
+from raytx.storage.place import WEBHOOKS
 from system.serve.webhook_receiver import SECRET, receiver  # noqa: F401 - a fixture
 from unit.client.market import YES, Order, approval, place_order
 

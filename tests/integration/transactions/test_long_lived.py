@@ -15,9 +15,9 @@ from integration.span_tree import spans_of
 from polling import WAIT_S, until
 from raytx import Settings
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.log_messages import TakeRequest
+from raytx.storage.engines import place_at
+from raytx.wire.log_messages import TakeRequest
 from simulation.club import Entry
 
 APP = "integration.club_app:app"

@@ -18,7 +18,7 @@ from raytx import DefiniteError, FaultSettings, IndefiniteError, OutcomeKind, Se
 from raytx.actors.shop import place_order
 from raytx.admin.audit.auditor import audit
 from raytx.admin.data.backup import back_up
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 
 
 @pytest.fixture(scope="module")

@@ -17,12 +17,12 @@ from raytx.actors.shop.card_payment import CardPayment
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.with_providers import app, make_app
 from raytx.admin.timeline.history import timeline
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.settings import Settings
 from raytx.deploy.supervisor.deployment import start_deployment
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.engines import place_at
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.engines import place_at
 
 APP = "integration.quick_cards_app:app"
 ORDERS = 160

@@ -12,10 +12,10 @@ from polling import until
 from postgres_storage.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
 from postgres_storage.pgbouncer import pgbouncer
 from raytx import DefiniteError
-from raytx.orchestrator.storage.postgres import log_tables
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.tables import SqlQuery
-from raytx.orchestrator.wire.records import Woken
+from raytx.storage.postgres import log_tables
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.storage.tables import SqlQuery
+from raytx.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
 

@@ -13,7 +13,7 @@ from postgres_storage.owners import Log, Stores
 from postgres_storage.scripted_sql_service import YES, Database, Done, Scripted
 from raytx import RaytxError
 from raytx.doctor.database import examine_database
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
+from raytx.storage.postgres.reader_pool import borrowed
 from raytx.testing import SqlServiceBench
 
 REFUSED = """

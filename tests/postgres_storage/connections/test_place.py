@@ -12,12 +12,12 @@ from typer.testing import CliRunner
 from postgres_storage.postgres_log import PostgresLog
 from raytx import DefiniteError
 from raytx.cli.main import cli
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.histories import enter_history
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.postgres.url import has_password
+from raytx.errors import IndefiniteError
 from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.histories import enter_history
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.storage.postgres.url import has_password
 
 
 @pytest.fixture(autouse=True)

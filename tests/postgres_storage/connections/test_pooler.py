@@ -15,7 +15,7 @@ from postgres_storage.scripted_sql_service import Scripted
 from raytx import DefiniteError, connect
 from raytx.cli.main import cli
 from raytx.doctor.database import examine_database
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.testing import SqlServiceBench
 
 REFUSAL = "PgBouncer with pool_mode = transaction"

@@ -8,8 +8,8 @@ import pytest
 from raytx.actors.runtime.handler_state.cache import GUESSES_MAX, KeyGuesser
 from raytx.actors.runtime.handler_state.state import BatchState, OperationState
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.values.codec import encode_plain
+from raytx.storage.engines import place_at
+from raytx.values.codec import encode_plain
 
 
 @pytest.fixture

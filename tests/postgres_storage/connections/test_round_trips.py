@@ -17,11 +17,11 @@ from postgres_storage.cutting_proxy import proxy_before
 from raytx import App, Event, Flow, SerializableService, State, Tx, connect
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.client import start_queue
-from raytx.orchestrator.storage.postgres import reader_pool
-from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
-from raytx.orchestrator.wire.log_messages import LoadRequest
-from raytx.orchestrator.wire.records import Woken
+from raytx.storage.postgres import reader_pool
+from raytx.storage.postgres.service_tables import PostgresServiceTables
+from raytx.wire.log_messages import LoadRequest
+from raytx.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
 

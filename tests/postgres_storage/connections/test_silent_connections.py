@@ -15,15 +15,15 @@ from polling import WAIT_S, until
 from postgres_storage.owners import Log, Service
 from postgres_storage.pgbouncer import PORT as POOLER_PORT
 from postgres_storage.pgbouncer import pgbouncer
+from raytx.errors import IndefiniteError
 from raytx.lending.silence import watcher
 from raytx.lending.silence.sockets import DriverSocket
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection
-from raytx.orchestrator.storage.postgres.presence import Presence
-from raytx.orchestrator.storage.postgres.reader_pool import _close_idle, borrowed
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.processes import this_process
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.connection import PostgresConnection
+from raytx.storage.postgres.presence import Presence
+from raytx.storage.postgres.reader_pool import _close_idle, borrowed
+from raytx.storage.postgres.url import DatabaseUrl
+from raytx.storage.processes import this_process
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 from signals import send_signal
 from silencing_proxy import SilencingProxy, in_background, quick_watcher, result_of, socket_of  # noqa: F401 - a fixture

@@ -18,8 +18,8 @@ from typer.testing import CliRunner
 
 from polling import until
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.storage.engines import place_at
 from tests.aged_shop import DAYS_PER_YEAR, AgedShop
 from tests.story_output import say
 

@@ -11,11 +11,11 @@ from postgres_storage.postgres_log import PostgresLog
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import audit
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked, Resolved
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.wire.messages import Kind, Status
+from raytx.wire.records import Decided, Decision, Ended, Parked, Resolved
 from unit.actors.runtime.actor_rig import ActorRig, message
 from unit.actors.shop.shop_in_process import BOOKS, Shop, order
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, begun, statuses

@@ -7,9 +7,9 @@ import pytest
 from postgres_storage.postgres_log import PostgresLog
 from raytx.actors.runtime.steps.ledger import Retention, finished
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import Ended, Parked
+from raytx.storage.engines import place_at
+from raytx.wire.messages import Kind
+from raytx.wire.records import Ended, Parked
 from unit.actors.runtime.store_bench import command, held, put
 from unit.orchestrator.transaction_log.clock_machine import ClockMachine
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW

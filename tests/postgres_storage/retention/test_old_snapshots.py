@@ -8,7 +8,7 @@ import pytest
 
 from conformance.counted_logs import new_place, rows_read
 from conformance.flow_log import FlowLog, event, flow_begun, wait
-from raytx.orchestrator.wire.records import Ended, Woken
+from raytx.wire.records import Ended, Woken
 from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided
 
 ENDED = 1_000

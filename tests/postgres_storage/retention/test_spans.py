@@ -7,14 +7,14 @@ import psycopg
 import pytest
 
 from postgres_storage.postgres_log import PostgresLog
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres import expiry, migrations, schema
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.postgres.schema import read_catalog
-from raytx.orchestrator.storage.postgres.spans import read_layout
-from raytx.orchestrator.storage.tables import ServiceChanges
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked
+from raytx.storage.engines import place_at
+from raytx.storage.postgres import expiry, migrations, schema
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.storage.postgres.schema import read_catalog
+from raytx.storage.postgres.spans import read_layout
+from raytx.storage.tables import ServiceChanges
+from raytx.wire.ids import make_id
+from raytx.wire.records import Decided, Decision, Ended, Parked
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, begun, statuses
 
 TODAY = NOW // DAY

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from postgres_storage.postgres_log import PostgresLog
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres import log_purge
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.log_messages import SpentKey, TakeRequest
-from raytx.orchestrator.wire.messages import Redrive, Tick
-from raytx.orchestrator.wire.records import CancelledKey, Decided, Decision, Ended, Parked, Woken
+from raytx.storage.engines import place_at
+from raytx.storage.postgres import log_purge
+from raytx.wire.log_messages import SpentKey, TakeRequest
+from raytx.wire.messages import Redrive, Tick
+from raytx.wire.records import CancelledKey, Decided, Decision, Ended, Parked, Woken
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, begun, only, statuses
 
 TODAY = "2023-11-14"

@@ -12,15 +12,15 @@ from postgres_storage.owners import NOW, PARTITION
 from postgres_storage.scripted_sql_service import Database, Job, Scripted
 from raytx import App, Saga, Step
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.postgres.days import DAY_MS
-from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Begun
+from raytx.storage.engines import place_at
+from raytx.storage.place import DeploymentRecord
+from raytx.storage.postgres.days import DAY_MS
+from raytx.storage.processes import this_process
+from raytx.values.codec import encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Begun
 
 step = Step(name="x", service="scripted", request=lambda given: given.input, compensation="undo")
 app = App(services=[Scripted()], flows=[Saga(name="job", input=Job, steps=[step])])

@@ -15,8 +15,8 @@ from raytx.actors.runtime.handlers import handler_threads
 from raytx.actors.runtime.handlers.handler_threads import on_thread
 from raytx.actors.runtime.providers.thread_jobs import JOBS, ThreadJobs, track_jobs
 from raytx.lending.concurrency.daemon_pool import DaemonPool
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.storage.engines import place_at
+from raytx.wire.messages import Command, Kind
 
 OPEN = "SELECT pid FROM pg_stat_activity WHERE pid = ANY(%s)"
 

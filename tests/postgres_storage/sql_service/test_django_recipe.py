@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from django_setup import model_of
 from raytx import SqlService
 from raytx.django_orm import django_on
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing import SqlServiceBench
 from sql_example import own_tables
 

@@ -18,8 +18,8 @@ from sqlalchemy.orm.exc import DetachedInstanceError
 
 from manual import write_examples
 from raytx import DefiniteError, Refused, ServiceAudit, SqlService
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.storage.postgres.app_transaction import is_conflict
+from raytx.app_code.user_code import describe_failure
+from raytx.storage.postgres.app_transaction import is_conflict
 from raytx.testing import SqlServiceBench
 from raytx.testing.contract.side_effects import NondeterminismCheck
 from raytx_web.lending.escapes import watch_engines

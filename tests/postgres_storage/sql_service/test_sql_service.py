@@ -33,13 +33,13 @@ from postgres_storage.scripted_sql_service import (
 )
 from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit
 from raytx.actors.runtime.handlers import invocation
+from raytx.app_code.time_limit import TookTooLongError
 from raytx.deploy.supervisor.deployment import start_deployment
-from raytx.orchestrator.app_code.time_limit import TookTooLongError
-from raytx.orchestrator.limits import RESULT_BYTES_MAX
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.limits import RESULT_BYTES_MAX
+from raytx.storage.tables import SupersededError
 from raytx.testing import ServiceBench, SqlServiceBench, check_service
 from raytx.testing.postgres_server import PostgresServer
+from raytx.wire.messages import Kind, Status
 from sql_example import FILES, own_tables
 
 CUTS = int(os.environ.get("RAYTX_TEST_CUTS", "40"))

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from raytx import DefiniteError
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.postgres.url import find_url
 from raytx.testing import Options, Rule, Simulator, Workload, check_app
 from raytx.testing.databases.scratch_database import PREFIX, scratch_database
 from raytx.testing.simulation.stores.postgres_storage import scratch_schema

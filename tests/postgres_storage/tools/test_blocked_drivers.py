@@ -9,7 +9,7 @@ import pytest
 from psycopg import connect
 
 from raytx import Call, Service, State, Tx
-from raytx.orchestrator.errors import OutsideCall
+from raytx.errors import OutsideCall
 from raytx.testing import check_app, given
 from unit.testing.parcels import Carrier, Parcel, app_of
 

@@ -14,23 +14,18 @@ from postgres_storage.copy_command import copy
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import audit
 from raytx.admin.data.backup import back_up
+from raytx.app_code.import_path import import_path
 from raytx.deploy.code_copy import CodeCopier, read_code
 from raytx.deploy.successor import note_copy
 from raytx.deploy.supervisor.cluster import supervise_cluster
-from raytx.orchestrator.app_code.import_path import import_path
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import WEBHOOKS
-from raytx.orchestrator.storage.postgres import loading
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.log_messages import (
-    AppendRequest,
-    AppendStatus,
-    EpochRecord,
-    TakeRequest,
-)
-from raytx.orchestrator.wire.messages import Parent
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.engines import place_at
+from raytx.storage.place import WEBHOOKS
+from raytx.storage.postgres import loading
+from raytx.wire.log_messages import AppendRequest, AppendStatus, EpochRecord, TakeRequest
+from raytx.wire.messages import Parent
 from release.reading import contents, expected, unpack
 from release.stored_formats import lost
 from unit.actors.shop.shop_in_process import BOOKS, Shop, order

@@ -5,9 +5,9 @@ import json
 from msgspec.structs import replace
 
 from postgres_storage.copy_command import copy
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import Staged
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import Staged
 from unit.cli.operator_commands import run
 from unit.console import market
 from unit.console.site import BEGAN_MS, begun, transaction_id, write_log

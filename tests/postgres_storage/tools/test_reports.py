@@ -17,12 +17,12 @@ from raytx.doctor.database import examine_database, judge
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
 from raytx.loadgen.chaos.faults import possible_kinds
 from raytx.loadgen.chaos.options import ChaosOptions
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord, Loss
-from raytx.orchestrator.storage.postgres.days import DAY_MS
-from raytx.orchestrator.storage.postgres.server_facts import read_facts
-from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.storage.tables import SupersededError
+from raytx.storage.engines import place_at
+from raytx.storage.place import DeploymentRecord, Loss
+from raytx.storage.postgres.days import DAY_MS
+from raytx.storage.postgres.server_facts import read_facts
+from raytx.storage.processes import this_process
+from raytx.storage.tables import SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 from unit.console.site import ConsoleSite
 

@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 
 from raytx.actors.runtime.under_test.blocked_connections import allow
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
-from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
-from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.log_tables import PostgresLogTables
+from raytx.storage.postgres.service_tables import PostgresServiceTables
+from raytx.storage.postgres.url import find_url
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.databases.scratch_database import PREFIX
 from raytx.testing.simulation.stores.postgres_storage import scratch_schema

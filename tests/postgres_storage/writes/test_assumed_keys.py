@@ -9,11 +9,11 @@ from conformance.engines import PostgresEngine
 from conformance.log_batches import run_log
 from postgres_storage.cutting_proxy import TO_CLIENT, proxy_before
 from postgres_storage.postgres_log import PostgresLog
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres import log_tables
-from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.transaction_log import store
-from raytx.orchestrator.wire.records import Decided, Ended
+from raytx.storage.engines import place_at
+from raytx.storage.postgres import log_tables
+from raytx.storage.tables import SupersededError
+from raytx.wire.records import Decided, Ended
 from unit.orchestrator.transaction_log.log_bench import COMMIT, NOW, begun, statuses
 
 

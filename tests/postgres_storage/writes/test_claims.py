@@ -12,16 +12,16 @@ import pytest
 from polling import WAIT_S
 from postgres_storage.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
 from postgres_storage.owners import Log, Service, Stores
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.tables import PostgresTables
-from raytx.orchestrator.storage.tables import (
+from raytx.orchestrator.transaction_log.store import StaleMemoryError
+from raytx.storage.engines import place_at
+from raytx.storage.postgres.tables import PostgresTables
+from raytx.storage.tables import (
     LogChanges,
     ServiceChanges,
     StoreError,
     StoreUnavailableError,
     SupersededError,
 )
-from raytx.orchestrator.transaction_log.store import StaleMemoryError
 
 pytestmark = pytest.mark.parametrize("kind", [Log, Service])
 # The number of connection cuts for each kind of store.

@@ -13,12 +13,12 @@ from postgres_storage.dumps import dump
 from postgres_storage.owners import PARTITION, Log, Service, Stores
 from raytx import App
 from raytx.admin.data.backup import copy_deployment
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres import histories, tables
-from raytx.orchestrator.storage.tables import StoreUnavailableError, SupersededError
+from raytx.errors import DefiniteError
+from raytx.storage.engines import place_at
+from raytx.storage.postgres import histories, tables
+from raytx.storage.tables import StoreUnavailableError, SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
-from system.orchestrator.storage.sqlite.small_disk import fill, mount
+from system.storage.sqlite.small_disk import fill, mount
 
 NO_SHARD = -1
 FROM_WAITING_BACKENDS = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"

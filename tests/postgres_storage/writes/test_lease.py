@@ -13,22 +13,22 @@ from msgspec.structs import replace
 from polling import WAIT_S
 from raytx import connect
 from raytx.actors.shop import app
+from raytx.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.deploy import code_copy
 from raytx.deploy.record import RecordWatch
 from raytx.deploy.start_stop import bring_down
 from raytx.deploy.supervisor.cluster import refuse_other_options
+from raytx.errors import DefiniteError, IndefiniteError
 from raytx.loadgen.load_plan import app_for
-from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DeploymentRecord, stopped
-from raytx.orchestrator.storage.postgres import lease as leases
-from raytx.orchestrator.storage.postgres.lease import Lease, read_lease
-from raytx.orchestrator.storage.postgres.place import PostgresPlace
-from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.processes import ProcessId, this_process
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.wire.address import ActorAddress
+from raytx.storage.engines import place_at
+from raytx.storage.place import DeploymentRecord, stopped
+from raytx.storage.postgres import lease as leases
+from raytx.storage.postgres.lease import Lease, read_lease
+from raytx.storage.postgres.place import PostgresPlace
+from raytx.storage.postgres.reader_pool import borrowed
+from raytx.storage.processes import ProcessId, this_process
+from raytx.storage.tables import SupersededError
+from raytx.wire.address import ActorAddress
 
 ELSEWHERE = ProcessId("another boot", "pid:[1]", pid=7, started=1)
 RECORD = DeploymentRecord(

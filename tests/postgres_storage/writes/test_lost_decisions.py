@@ -14,12 +14,12 @@ from postgres_storage.dumps import dump
 from postgres_storage.owners import NOW, PARTITION, Log, Stores
 from postgres_storage.scripted_sql_service import Done, Job, Scripted
 from raytx import Call
-from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.transaction_log.lost_orders import listed_marks
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import Begun, Staged, Woken
+from raytx.storage.tables import SupersededError
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import Begun, Staged, Woken
 from unit.orchestrator.transaction_log.log_bench import DAY
 
 

@@ -11,15 +11,15 @@ import pytest
 
 from conformance.flow_log import FlowLog, step, wait
 from postgres_storage.owners import Log, Service, Stores
-from raytx.orchestrator.errors import DefiniteError, RaytxError
-from raytx.orchestrator.storage.contents import digest_of
-from raytx.orchestrator.storage.migrations.postgres_steps import SCHEMA_VERSION
-from raytx.orchestrator.storage.postgres import schema
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection
-from raytx.orchestrator.storage.postgres.lease import read_lease
-from raytx.orchestrator.storage.sql_tables import load_lock_rows
-from raytx.orchestrator.storage.tables import StoreError, SupersededError
+from raytx.errors import DefiniteError, RaytxError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
+from raytx.storage.contents import digest_of
+from raytx.storage.migrations.postgres_steps import SCHEMA_VERSION
+from raytx.storage.postgres import schema
+from raytx.storage.postgres.connection import PostgresConnection
+from raytx.storage.postgres.lease import read_lease
+from raytx.storage.sql_tables import load_lock_rows
+from raytx.storage.tables import StoreError, SupersededError
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 
 _DROP_NEWEST = "DROP TABLE raytx_lost_orders"

@@ -6,17 +6,8 @@ from msgspec.structs import replace
 
 from postgres_storage.log_of_both_engines import log  # noqa: F401 - a fixture
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.messages import ActKind, Redrive
-from raytx.orchestrator.wire.records import (
-    Act,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    Parked,
-    Resolved,
-    Signalled,
-)
+from raytx.wire.messages import ActKind, Redrive
+from raytx.wire.records import Act, Begun, Decided, Decision, Ended, Parked, Resolved, Signalled
 from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, only, statuses
 
 # ruff: noqa: F811 - the fixture

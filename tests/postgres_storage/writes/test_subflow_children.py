@@ -6,13 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from postgres_storage.log_of_both_engines import log  # noqa: F401 - a fixture
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.values.labels import checked_labels, parse_labels
-from raytx.orchestrator.wire.messages import FlowWait, SubflowCall
-from raytx.orchestrator.wire.records import Begun, Decided, Ended, LoggedStep, Staged
-from raytx.orchestrator.wire.subflows import PARENT_LABEL
+from raytx.values.labels import checked_labels, parse_labels
+from raytx.wire.messages import FlowWait, SubflowCall
+from raytx.wire.records import Begun, Decided, Ended, LoggedStep, Staged
+from raytx.wire.subflows import PARENT_LABEL
 from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, statuses
 
 # ruff: noqa: F811 - the fixture

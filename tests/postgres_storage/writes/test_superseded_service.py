@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from polling import async_until
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.tables import SupersededError
+from raytx.storage.engines import place_at
+from raytx.storage.tables import SupersededError
 from unit.actors.runtime.actor_rig import OneLoop, P, message, purse, rig_of  # noqa: F401 - a fixture
 
 

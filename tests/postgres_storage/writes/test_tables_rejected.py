@@ -10,8 +10,8 @@ from polling import WAIT_S, until
 from postgres_storage.owners import NOW, Log, Service, Stores
 from raytx import App, Flow, SerializableService, State, connect
 from raytx.cli.main import cli
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.postgres import tables
+from raytx.errors import DefiniteError
+from raytx.storage.postgres import tables
 
 ALLOW = "DROP FUNCTION forbid CASCADE"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from postgres_storage.owners import Service, Stores
-from raytx.orchestrator.storage.postgres.tables import PostgresTables
-from raytx.orchestrator.storage.tables import ServiceChanges, SupersededError
+from raytx.storage.postgres.tables import PostgresTables
+from raytx.storage.tables import ServiceChanges, SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 

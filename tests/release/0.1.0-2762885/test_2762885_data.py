@@ -10,9 +10,9 @@ import pytest
 
 from polling import WAIT_S
 from raytx import connect
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sql_tables import load_lock_rows
-from raytx.orchestrator.storage.tables import is_whole_lock
+from raytx.storage.engines import place_at
+from raytx.storage.sql_tables import load_lock_rows
+from raytx.storage.tables import is_whole_lock
 from release import gallery_orders
 from release.gallery import EVENT_DETAILS, Receipt
 from release.postgres_dumps import restore

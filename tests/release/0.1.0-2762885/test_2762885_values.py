@@ -8,11 +8,11 @@ from pydantic import BaseModel
 
 from raytx import Event, Service, State
 from raytx.orchestrator.core.flows import signals
-from raytx.orchestrator.definitions import asked
-from raytx.orchestrator.values.codec import codec_of, encode_data, encode_request
-from raytx.orchestrator.values.plain import encode_plain
-from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.messages import Status, SubmitRequest
+from raytx.definitions import asked
+from raytx.values.codec import codec_of, encode_data, encode_request
+from raytx.values.plain import encode_plain
+from raytx.wire.ids import fingerprint_of
+from raytx.wire.messages import Status, SubmitRequest
 from release.values_2762885 import STORED, VALUES, Charge, Entry, Note, Refund, Taxed, flow_of
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, approval
 

@@ -2,7 +2,7 @@
 
 from polling import WAIT_S, until
 from raytx import Operator, connect
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from release import gallery_orders, postgres_dumps
 from release.reading import folder, raytx
 

@@ -11,8 +11,8 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, Base64Bytes, BaseModel, BeforeValidator, Field, PlainSerializer
 
 from raytx import DefiniteError, Event, Flow
-from raytx.orchestrator.values.plain import encode_plain
-from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.values.plain import encode_plain
+from raytx.wire.ids import fingerprint_of
 from release.folders import FOLDERS
 
 STORED = FOLDERS["2762885"] / "values.json"

@@ -10,9 +10,9 @@ import pytest
 from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.migrations import migration_identity
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
-from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
+from raytx.storage.tables import STATE_MIGRATIONS
 from raytx.orchestrator.transaction_log.undone_work import UndoneWork
 from release import regatta
 from release.postgres_dumps import restore

@@ -9,8 +9,8 @@ import pytest
 
 from polling import WAIT_S
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date, was_woken_by_event

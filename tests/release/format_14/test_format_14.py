@@ -8,8 +8,8 @@ import pytest
 
 from polling import WAIT_S
 from raytx.deploy.record import poll
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from release import magazine
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack

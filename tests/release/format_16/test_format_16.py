@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from polling import WAIT_S
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from release import outfitter
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack

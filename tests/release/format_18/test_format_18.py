@@ -6,8 +6,8 @@ import pytest
 
 from polling import WAIT_S
 from raytx import connect
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from release import invoicing
 from release.postgres_dumps import restore
 from release.reading import changes, raytx, unpack

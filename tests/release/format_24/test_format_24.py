@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from raytx import Operator, connect
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
 from polling import WAIT_S, until
 from release import cafeteria, dispensary, swapping

@@ -7,8 +7,8 @@ import pytest
 
 from polling import WAIT_S
 from raytx import connect
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release import bakery
 from release.postgres_dumps import load, restore

@@ -7,8 +7,8 @@ import pytest
 
 from polling import WAIT_S
 from raytx import DefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from release.dairy import APP, CALLS, at_home
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended

@@ -7,8 +7,8 @@ import pytest
 
 from polling import WAIT_S
 from raytx import DefiniteError, Operator, TransactionQuery
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.migrations.formats import data_version
+from raytx.storage.engines import place_at
+from raytx.storage.migrations.formats import data_version
 from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
 from release.caterer import APP, CALLS, baked
 from release.postgres_dumps import restore

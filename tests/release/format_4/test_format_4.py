@@ -10,9 +10,9 @@ import pytest
 
 from integration.shop import running
 from polling import WAIT_S
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sql_tables import load_lock_rows
-from raytx.orchestrator.storage.tables import is_whole_lock
+from raytx.storage.engines import place_at
+from raytx.storage.sql_tables import load_lock_rows
+from raytx.storage.tables import is_whole_lock
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended

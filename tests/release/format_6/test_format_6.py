@@ -10,7 +10,7 @@ import pytest
 from integration.shop import running
 from polling import WAIT_S
 from raytx import DefiniteError
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.ferry import Berth, Crossing, Deck, boarding, cross
 from release.postgres_dumps import restore

@@ -9,7 +9,7 @@ import pytest
 
 from polling import WAIT_S
 from raytx import TransactionQuery
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.choir import Singer, answer, duet, payment
 from release.postgres_dumps import restore

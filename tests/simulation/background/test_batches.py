@@ -9,12 +9,12 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Abort, App, BatchResult, Flow, Service, State, Turns, Tx
-from raytx.orchestrator.application import batch_flow
-from raytx.orchestrator.definitions.batch import Batch, ChildPositions
+from raytx.application import batch_flow
+from raytx.definitions.batch import Batch, ChildPositions
 from raytx.orchestrator.shard import batch_steps
-from raytx.orchestrator.wire.identities import child_identity
-from raytx.orchestrator.wire.sends import StartStep
 from raytx.testing import Simulator, Workload, given
+from raytx.wire.identities import child_identity
+from raytx.wire.sends import StartStep
 from simulation.clean_runs import run_clean
 
 SECOND = timedelta(seconds=1)
@@ -93,7 +93,7 @@ def batch_of(jobs, shards: int = 1):
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.parametrize("chunk", [1, 500])
 def test_then_gets_the_counts_once_all_children_have_ended(shards, chunk, monkeypatch) -> None:
-    monkeypatch.setattr("raytx.orchestrator.definitions.batch.CHUNK_MIN", chunk)
+    monkeypatch.setattr("raytx.definitions.batch.CHUNK_MIN", chunk)
     ended = batch_of(JOBS, shards).run()
     assert ended.value("run/report") == REPORT
     assert ended.stored("notes") == {"a": 1, "b": 0, "c": 1, "d": 0}
@@ -155,7 +155,7 @@ def test_children_with_one_turn_all_run_through_a_crash() -> None:
 
 def test_outcomes_outlast_the_retention_period_of_a_month_long_batch(monkeypatch) -> None:
     # The batch does not look at "b" until the sleeper before it has ended.
-    monkeypatch.setattr("raytx.orchestrator.definitions.batch.CHUNK_MIN", 1)
+    monkeypatch.setattr("raytx.definitions.batch.CHUNK_MIN", 1)
     jobs = [Job(name="a", sleep_s=30 * DAY // SECOND), Job(name="b", code="NO"), Job(name="c")]
     ended = batch_of(jobs).lasting(32 * DAY).run()
     assert "b" not in {one.begun.key for one in ended._cluster.served_log().transactions.values()}
@@ -168,7 +168,7 @@ def test_a_batch_that_keeps_starting_children_is_not_parked(monkeypatch) -> None
         await asyncio.sleep(0.8)
         return await real(self, step)
 
-    monkeypatch.setattr("raytx.orchestrator.definitions.batch.CHUNK_MIN", 1)
+    monkeypatch.setattr("raytx.definitions.batch.CHUNK_MIN", 1)
     monkeypatch.setattr(batch_steps.BatchSteps, "_start", slowly)
     ended = batch_of([Job(name=f"{number}") for number in range(45)]).run()
     assert ended.value("run/report").committed == 45

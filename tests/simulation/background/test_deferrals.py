@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 
 from raytx import App, Flow, NotYet, Saga, Service, State, Step, Tx
-from raytx.orchestrator.wire.records import TransactionState
 from raytx.testing.simulation.world import ViolationError
+from raytx.wire.records import TransactionState
 from simulation.club import Entry, ledger, seats
 from simulation.club_cluster import Driven, driven, in_ms
 

@@ -8,11 +8,11 @@ import pytest
 
 from raytx import DefiniteError
 from raytx.orchestrator.shard import scheduler
-from raytx.orchestrator.wire.messages import ActKind, Tick
-from raytx.orchestrator.wire.records import Act, Begun
-from raytx.orchestrator.wire.statuses import RunningSchedule
 from raytx.testing import given
 from raytx.testing.simulation.horizon import schedule_states
+from raytx.wire.messages import ActKind, Tick
+from raytx.wire.records import Act, Begun
+from raytx.wire.statuses import RunningSchedule
 from simulation.club import Entry, booking
 from simulation.club_cluster import Driven, driven, in_ms
 from simulation.engine.checks.starts import missing_ticks

@@ -8,8 +8,8 @@ import pytest
 from raytx import Abort, App, Event, Flow, Tx
 from raytx.admin.health import observation, order_rules
 from raytx.admin.health.order_rules import undone_work
-from raytx.orchestrator.wire.records import Act, ActKind
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.wire.records import Act, ActKind
+from raytx.wire.statuses import ActorStatus
 from simulation.club import Entry
 from simulation.club_cluster import driven
 from simulation.scheduled_apps import DAY, HOUR, LATER, NOON, app_of, move, schedule_of

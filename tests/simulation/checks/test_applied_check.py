@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.wire.records import Decided, Decision
 from simulation.engine.cluster import CheckedCluster
 
 

@@ -5,9 +5,9 @@ from math import inf
 import pytest
 
 from raytx.actors.runtime.under_test.fault_injection import Draws
-from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Options
 from raytx.testing.simulation import schedule
+from raytx.wire.messages import Kind
 from simulation import transfers
 
 # The pauses between this many attempts add up to more than `HEAL_MS`.

@@ -7,10 +7,10 @@ import pytest
 
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.policy import holds
-from raytx.orchestrator.wire.records import Begun, Decided, Decision
-from raytx.orchestrator.wire.stored_messages import reason_in
 from raytx.testing import Options
 from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.wire.records import Begun, Decided, Decision
+from raytx.wire.stored_messages import reason_in
 from simulation import waiters
 from simulation.engine.checks.bystanders import lost_work
 from simulation.generated import BLOCK

@@ -8,8 +8,12 @@ import pytest
 
 from raytx.actors.shop.saga import app as shop
 from raytx.orchestrator.shard.actor import Shard
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord
-from raytx.orchestrator.wire.messages import (
+from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation import schedule
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.wire.log_messages import AppendRequest, EpochRecord
+from raytx.wire.messages import (
     ClientBatch,
     Command,
     CommandBatch,
@@ -23,12 +27,8 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import Decided, Decision, Parked, Staged, encode
-from raytx.orchestrator.wire.replacements import Replacement
-from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation import schedule
-from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.wire.records import Decided, Decision, Parked, Staged, encode
+from raytx.wire.replacements import Replacement
 from simulation.engine.observers.calm_phase import CalmPhase, Deadlocks
 
 Sent = tuple[str, bytes]

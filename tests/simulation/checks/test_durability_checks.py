@@ -3,8 +3,8 @@
 from unittest.mock import patch
 
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.wire.messages import Command
+from raytx.storage.writer_thread import Writer
+from raytx.wire.messages import Command
 from simulation.planted import is_found
 
 

@@ -8,7 +8,7 @@ from raytx.actors.runtime.locking import runner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockTable
 from raytx.client.connection import Connection
-from raytx.orchestrator.rpc.transport import RemoteOwners
+from raytx.rpc.transport import RemoteOwners
 from simulation.engine.observers.erasures import Erasures
 from simulation.hunt import FOCUSED_ON_DISK_EVERY, run_case
 from simulation.planted import SEEDS_MAX, is_found

@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.errors import InvariantViolation
+from raytx.errors import InvariantViolation
 from raytx.testing.simulation.callers.operator import SimulatedOperator
 from raytx.testing.simulation.checks import invariants
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster

@@ -8,11 +8,11 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.wire.messages import Kind, OutcomeStatus, Status
-from raytx.orchestrator.wire.records import TransactionState
 from raytx.testing import Options
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.wire.messages import Kind, OutcomeStatus, Status
+from raytx.wire.records import TransactionState
 from seeded.catch import simulator
 from simulation.engine.processes.service_timing import PromptService
 from tests.comparison.orders import Goal, Order, pay

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.wire.records import Staged
 from raytx.testing import Options
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Reply, Status
+from raytx.wire.records import Staged
 from simulation.engine.processes.service_timing import INQUIRIES_ASLEEP_MAX, PromptService
 
 SLEEPER = make_id(5, 7, 1, 1)

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from raytx.actors.shop.examples import sample_order
-from raytx.orchestrator.storage.memory.tables import Turn
-from raytx.orchestrator.wire.ids import PARTITIONS
+from raytx.storage.memory.tables import Turn
 from raytx.testing import Options, given
 from raytx.testing.simulation.clusters.cluster import LOSS_SCOPES, SimulatedCluster
 from raytx.testing.simulation.schedule import at_rest
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
 from raytx.testing.simulation.world import ViolationError
+from raytx.wire.ids import PARTITIONS
 from seeded.bugs import BUGS
 from seeded.catch import hunt, simulator
 from seeded.patching import Bug, Edit
@@ -57,14 +57,14 @@ def test_lost_commits_are_redone(monkeypatch, scope) -> None:
     [
         [
             Edit(
-                "raytx.orchestrator.storage.sqlite.checkpoint:WriteAheadLog.sync",
+                "raytx.storage.sqlite.checkpoint:WriteAheadLog.sync",
                 "self._file.sync_data()",
                 "pass",
             )
         ],
         [
             Edit(
-                "raytx.orchestrator.storage.sqlite.database:OwnedDatabase.commit",
+                "raytx.storage.sqlite.database:OwnedDatabase.commit",
                 "self._unsynced += 1",
                 "self._unsynced += 1; self._mark.write(sequence)",
             )

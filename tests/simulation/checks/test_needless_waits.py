@@ -9,7 +9,7 @@ from raytx.actors.runtime.handler_state.state import encode_quantity
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.steps.locks import Entry, LockTable, net_of
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.wire.messages import Command, Kind, LockTerms, LockWait, Reply, Status
+from raytx.wire.messages import Command, Kind, LockTerms, LockWait, Reply, Status
 from simulation.engine.observers.needless_waits import NeedlessWait, WaitCheck
 from simulation.planted import is_found
 

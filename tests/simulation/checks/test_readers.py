@@ -6,7 +6,7 @@ import pytest
 
 from raytx.actors.runtime.queries import settled_state
 from raytx.client.changes import Change, Changes
-from raytx.orchestrator.errors import ErrorCode
+from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log import commits, positions
 from simulation.generated import simulator
 from simulation.planted import is_found, small_runs

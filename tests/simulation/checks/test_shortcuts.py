@@ -1,6 +1,6 @@
 """Schedules with shortcuts really use them, and the checks notice when one loses messages."""
 
-from raytx.orchestrator.rpc.batching import BatchingServer
+from raytx.rpc.batching import BatchingServer
 from raytx.testing import Options
 from simulation.generated import simulator
 from simulation.planted import instead

@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import epoch_of_execution, first_execution
-from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
-from raytx.orchestrator.wire.step_names import BUILT_IN
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.wire.ids import began_ms_of
+from raytx.wire.messages import epoch_of_execution, first_execution
+from raytx.wire.records import Decided, Decision, FlowEnd
+from raytx.wire.step_names import BUILT_IN
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.server import Prepared, Server
 from simulation.engine.observers.situations import Situation

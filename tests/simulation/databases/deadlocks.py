@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import Blocker, ExecutionId
 from raytx.orchestrator.core.state import views
-from raytx.orchestrator.wire.messages import A_WORKER
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.wire.messages import A_WORKER
 from simulation.databases.service import SimulatedDatabaseService
 from simulation.engine.observers.situations import Situation
 

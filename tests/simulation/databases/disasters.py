@@ -8,9 +8,9 @@ from functools import partial
 
 from raytx.actors.runtime.databases.protocol.barriers import Stage, owner_of
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
-from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.stores.database_model import Moment
+from raytx.wire.messages import Kind
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.lanes import DELAYS_MS, gives_way
 from simulation.databases.server import Contents, Prepared, Savepoint, Server

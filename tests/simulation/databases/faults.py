@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raytx.orchestrator.rpc.transport import service_of_worker
+from raytx.rpc.transport import service_of_worker
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from simulation.databases.server import (
     Blocked,

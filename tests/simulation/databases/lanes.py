@@ -30,15 +30,15 @@ from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import UNASKED
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
-from raytx.orchestrator.definitions.flow import commits_last
-from raytx.orchestrator.errors import ErrorCode, RaytxError
-from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, OrderName
+from raytx.definitions.flow import commits_last
+from raytx.errors import ErrorCode, RaytxError
+from raytx.rpc.transport import service_of_worker
+from raytx.storage.place import Loss
 from raytx.testing.simulation.processes.process import SimulatedProcess
+from raytx.wire.ids import began_ms_of
+from raytx.wire.messages import Kind
+from raytx.wire.reasons import Reason
+from raytx.wire.receipt_names import CLOCK_SKEW_MS, OrderName
 from simulation.databases.replaced_shards import replace_shard_sometimes
 from simulation.databases.server import Blocked, OpenTransaction, Outdated, RowWait, Savepoint
 from simulation.engine.observers.situations import Situation

@@ -8,7 +8,7 @@ from functools import partial
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
-from raytx.orchestrator.wire.messages import A_WORKER
+from raytx.wire.messages import A_WORKER
 from simulation.databases.lanes import LOST, SimulatedDatabase
 
 WORKERS = 2

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from raytx.actors.runtime.databases.protocol.jobs import Receipt
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.wire.messages import ActKind
+from raytx.errors import ErrorCode
+from raytx.storage.memory.log_tables import LogContents
 from raytx.testing.simulation.callers.operator import WHO, WHY
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.wire.messages import ActKind
 from simulation.databases.server import Server
 from simulation.databases.service import SimulatedDatabaseService
 from simulation.engine.observers.situations import Situation

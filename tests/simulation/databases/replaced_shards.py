@@ -1,7 +1,7 @@
 """Replaces a shard while it uses a database that commits last, where no log stops the old one."""
 
-from raytx.orchestrator.wire.ids import partition_of
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.wire.ids import partition_of
 
 FROZEN_MS = (0, 100, 1_500, 4_000)
 

@@ -18,8 +18,8 @@ import msgspec
 from raytx.actors.runtime.databases.protocol.barriers import Barrier, Stage, owner_of
 from raytx.actors.runtime.databases.protocol.entries import decision_in, without_decision
 from raytx.actors.runtime.databases.protocol.jobs import Blocker, ExecutionId, Receipt, Waits
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.records import Decided
+from raytx.wire.messages import Command, Kind
+from raytx.wire.records import Decided
 
 # In PostgreSQL, a newcomer gets a free row ahead of its waiters only by winning a race.
 OVERTAKES_MAX = 8

@@ -14,16 +14,16 @@ from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.service_kinds import operations_of
-from raytx.orchestrator.application.participant import Participant, ParticipantSpec
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.messages import A_CONNECTION, Command, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.wire.step_names import FENCE_OFF, RECEIPT
+from raytx.application.participant import Participant, ParticipantSpec
+from raytx.errors import ErrorCode
+from raytx.storage.place import Loss
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.world import World
+from raytx.wire.messages import A_CONNECTION, Command, Inquiry, Kind, Reply, Status
+from raytx.wire.step_names import FENCE_OFF, RECEIPT
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase

@@ -13,9 +13,9 @@ from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
-from raytx.orchestrator.wire.receipt_names import LostPeriod
 from raytx.testing import Options
 from raytx.testing.simulation.schedule import Run
+from raytx.wire.receipt_names import LostPeriod
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.server import Server
 from simulation.engine.observers.situations import Situation
@@ -122,7 +122,7 @@ def test_every_purge_after_a_restore_spares_the_lost_period() -> None:
 @pytest.mark.slow
 def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(monkeypatch) -> None:
     # Without the margin, a slow disk is enough to put the backup between an id and its Begun.
-    monkeypatch.setattr("raytx.orchestrator.wire.receipt_names.CLOCK_SKEW_MS", 0)
+    monkeypatch.setattr("raytx.wire.receipt_names.CLOCK_SKEW_MS", 0)
     # The caller repeats the order only after the watermark has passed its id.
     late = instead(
         _RestoredCluster,

@@ -13,7 +13,7 @@ import pytest
 from raytx import App, DatabaseService, DefiniteError, Flow, NotYet, RateLimit, Refused
 from raytx.actors.runtime.databases.attributes import ignored_attributes
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.orchestrator.errors import ErrorCode
+from raytx.errors import ErrorCode
 from raytx.testing.simulation.sweeps.scripted_cluster import ProviderFault
 from rules_page import kind_and_options, table
 from simulation import box_office

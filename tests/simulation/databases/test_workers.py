@@ -11,11 +11,11 @@ from raytx.actors.runtime.databases.lanes.worker import Worker
 from raytx.actors.runtime.databases.lanes.worker_messages import REFUSED, Assignment, Ping
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import Options
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.values.codec import codec_of
+from raytx.wire.messages import Command, Kind
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.model import with_empty_databases
 from simulation.databases.server import Savepoint

@@ -33,7 +33,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 from raytx.actors.runtime.databases.web.session import EarlyVote, EarlyWrite
 from raytx.actors.runtime.handlers.invocation import read_request
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
-from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.wire.receipt_names import OrderName
 from simulation.databases.lanes import DELAYS_MS, LOST, Done, SimulatedDatabase
 from simulation.databases.server import Blocked, OpenTransaction, Prepared, Savepoint
 from simulation.engine.observers.situations import Situation

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
-from raytx.orchestrator.rpc.transport import CALL_S_MAX, service_of_worker
+from raytx.rpc.transport import CALL_S_MAX, service_of_worker
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 

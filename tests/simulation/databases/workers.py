@@ -13,8 +13,8 @@ from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.worker_actor import DatabaseWorker, WorkerSpec
-from raytx.orchestrator.application.participant import Participant, ParticipantSpec
-from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
+from raytx.application.participant import Participant, ParticipantSpec
+from raytx.rpc.transport import service_actor, service_of_worker
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import (
     NetworkMessage,

@@ -5,7 +5,7 @@ Each module that is imported below has a layer, which extends one class of the s
 
 from pathlib import Path
 
-from raytx.orchestrator.app_code import user_code
+from raytx.app_code import user_code
 from simulation.engine import aimed_cluster, cluster, workload  # noqa: F401
 from simulation.engine.operations import reloads  # noqa: F401
 from simulation.engine.processes import (  # noqa: F401

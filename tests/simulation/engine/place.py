@@ -4,15 +4,9 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
-from raytx.orchestrator.storage.place import (
-    DIRECTORY_SCHEMA,
-    Definitions,
-    DeploymentRecord,
-    Manifest,
-    Place,
-)
-from raytx.orchestrator.storage.processes import ProcessId
-from raytx.orchestrator.storage.tables import StoreSnapshot
+from raytx.storage.place import DIRECTORY_SCHEMA, Definitions, DeploymentRecord, Manifest, Place
+from raytx.storage.processes import ProcessId
+from raytx.storage.tables import StoreSnapshot
 from raytx.testing.simulation.stores.storage import Stores
 
 

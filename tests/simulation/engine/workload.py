@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.wire.records import Begun
+from raytx.application.app import App
 from raytx.testing import Workload
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.layers import layer
+from raytx.wire.records import Begun
 
 
 @layer

@@ -8,8 +8,8 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import App, Flow, Subflow, Tx
-from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.testing import Simulator, Workload
+from raytx.wire.ids import partition_of_key
 from simulation.club_cluster import Driven
 from simulation.held_shop import Counters
 

@@ -8,8 +8,8 @@ from raytx.admin.transactions.waits import lock_wait_lines
 from raytx.orchestrator.core.locks import holders
 from raytx.orchestrator.core.locks.holders import Holders
 from raytx.orchestrator.core.locks.locking_steps import Executions
-from raytx.orchestrator.wire.messages import Holder
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.wire.messages import Holder
+from raytx.wire.statuses import ActorStatus
 from simulation.held_shop import (
     ABORT,
     BROKEN,

@@ -8,7 +8,7 @@ import pytest
 
 from raytx.orchestrator.core.locks import holders
 from raytx.orchestrator.core.locks.holders import Holders
-from raytx.orchestrator.wire.messages import Holder
+from raytx.wire.messages import Holder
 from simulation import generated_sql
 from simulation.held_shop import (
     ABORT,

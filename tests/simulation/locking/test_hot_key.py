@@ -25,14 +25,14 @@ from raytx.actors.shop.inventory import Inventory, Reserved, ReserveRequest
 from raytx.actors.shop.notification import Notification
 from raytx.actors.shop.payment import Payment
 from raytx.actors.shop.shipping import Shipping
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
-from raytx.orchestrator.wire.records import Decided
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import OutcomeStatus, SubmitRequest
+from raytx.wire.records import Decided
 
 TURN_MS = 20
 # The number of orders that arrive at once, enough to form a queue.

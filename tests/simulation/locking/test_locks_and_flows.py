@@ -15,17 +15,17 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import App, Event
 from raytx.actors.runtime.queries import query_server
+from raytx.application.app import load_app
 from raytx.checkers import list_append
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.errors import ErrorCode
+from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.contract.events import sample_bodies
 from raytx.testing.simulation.checks import invariants
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.workload import Signal
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from seeded.patching import Edit
 from simulation import generated
 from simulation.clean_runs import run_clean

@@ -14,9 +14,9 @@ from raytx import App, Call, Flow, NotYet, Service, Tx
 from raytx.orchestrator.core.locks import spared_flows
 from raytx.orchestrator.core.policy import locks
 from raytx.orchestrator.core.policy.verdicts import Rerun, RuleName
-from raytx.orchestrator.shared_policy.services import STANDSTILL_MS
-from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.shared_policy.services import STANDSTILL_MS
 from raytx.testing import Simulator, Workload
+from raytx.wire.ids import partition_of_key
 from simulation.club_cluster import Driven
 from simulation.databases.model import with_empty_databases
 from simulation.engine.observers import calm_phase

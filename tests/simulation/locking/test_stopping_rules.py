@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act
 from simulation.held_shop import (
     BROKEN,
     BROKEN_CALL,

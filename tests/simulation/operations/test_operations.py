@@ -13,10 +13,10 @@ from raytx.deploy.check import release_check
 from raytx.deploy.check.migration_check import MigrationTrials
 from raytx.deploy.check.replay_check import FlowReplay
 from raytx.deploy.reloads.handover import Handover
-from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.shard import relay
 from raytx.orchestrator.transaction_log.lost_orders import LostOrders
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
+from raytx.runtime.gate import Gate
 from raytx.testing import Options, Simulator, Workload
 from simulation.engine.processes.log import CheckedLog
 from simulation.generated import DAY_MS, Input

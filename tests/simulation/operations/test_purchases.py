@@ -5,15 +5,15 @@ from unittest.mock import patch
 
 import pytest
 
+from raytx.definitions.definition import encode_plain
 from raytx.orchestrator.core.policy import loss_rules, lost_requests
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.core.recovery.lost_commits import LostCommits
 from raytx.orchestrator.core.recovery.repeats import Repeats
-from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.transaction_log import store
 from raytx.orchestrator.transaction_log.lost_orders import LostOrders
-from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options
+from raytx.wire.receipt_names import OrderName
 from simulation import repeats
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations import restore

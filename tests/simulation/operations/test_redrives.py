@@ -6,15 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import Abort, App, DefiniteError, Schedule, Tx
-from raytx.orchestrator.wire.messages import Redrive, SubflowCall
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    StoredTransaction,
-    TransactionState,
-)
 from raytx.testing import Options, given
+from raytx.wire.messages import Redrive, SubflowCall
+from raytx.wire.records import Begun, Decided, Decision, StoredTransaction, TransactionState
 from seeded.patching import Edit
 from simulation import generated, purchases
 from simulation.engine.checks.findings import wrong_attempts

@@ -10,7 +10,7 @@ from raytx.actors.runtime.databases.web import outcomes
 from raytx.orchestrator.core.flows import unanswered_steps
 from raytx.orchestrator.core.policy import failures, locks
 from raytx.orchestrator.core.state.execution import Execution
-from raytx.orchestrator.shared_policy import call_budget
+from raytx.shared_policy import call_budget
 from raytx.testing import Options
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from simulation import outages

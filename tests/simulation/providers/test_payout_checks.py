@@ -6,13 +6,13 @@ from unittest.mock import patch
 
 import pytest
 
+from raytx.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.pivots import Pivots
 from raytx.orchestrator.core.policy import pivots, redrive_rules
 from raytx.orchestrator.core.policy.pivots import Protection
 from raytx.orchestrator.core.state import views
-from raytx.orchestrator.errors import CATALOGUE, ErrorCode
-from raytx.orchestrator.shared_policy import call_budget
+from raytx.shared_policy import call_budget
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.payouts import Payouts, simulator
 from simulation.planted import instead

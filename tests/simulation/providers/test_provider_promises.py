@@ -9,7 +9,7 @@ from raytx.orchestrator.core.commit import commands
 from raytx.orchestrator.core.policy import calls, parking
 from raytx.orchestrator.core.policy.verdicts import RuleName, StopReplacing
 from raytx.orchestrator.core.recovery import lost_flows
-from raytx.orchestrator.shared_policy import call_budget
+from raytx.shared_policy import call_budget
 from simulation import invoices, popular_rows, purchases
 from simulation.planted import begun_apart
 

@@ -27,9 +27,9 @@ from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.providers.call_queues import CallQueues
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.orchestrator.core.commit.parking import Parking
-from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, explore, given, provider_books
 from raytx.testing.simulation.sweeps.scripted_cluster import ScriptedCluster
+from raytx.wire.messages import Kind
 
 HOUR_MS = 3_600_000
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.flows.parts import identity_of, logged_step_of
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.shared_policy import call_budget
+from raytx.shared_policy import call_budget
 from raytx.testing import Options
 from simulation import generated, generated_sql
 from simulation.generated import BLOCK, FOCUSED, RERUNS

@@ -8,8 +8,8 @@ from pydantic import BaseModel
 
 from raytx import Abort, App, Call, Flow, Refused, Service, StepError, Turns, Tx
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
-from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, given, provider_books
+from raytx.wire.messages import Kind
 
 SOON = timedelta(seconds=1)
 

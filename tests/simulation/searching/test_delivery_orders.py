@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import App, Refused, Saga, Service, State, Step
-from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.definitions.settings import FaultSettings
 from raytx.testing import Options
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.processes.process import NetworkMessage

@@ -8,11 +8,6 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from raytx.orchestrator.wire.ids import epoch_of, partition_of_key
-from raytx.orchestrator.wire.log_messages import TakeRequest
-from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, OutcomeStatus
-from raytx.orchestrator.wire.records import RECORD_SCHEMA, encode
-from raytx.orchestrator.wire.runs import of_reload
 from raytx.testing import given
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options
@@ -20,6 +15,11 @@ from raytx.testing.simulation.processes.process import NetworkMessage, Simulated
 from raytx.testing.simulation.schedule import BOOT_MS, settle
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.simulator import run_opening
+from raytx.wire.ids import epoch_of, partition_of_key
+from raytx.wire.log_messages import TakeRequest
+from raytx.wire.messages import CommandBatch, Inquiry, OutcomeStatus
+from raytx.wire.records import RECORD_SCHEMA, encode
+from raytx.wire.runs import of_reload
 from simulation.engine.failure_catalogue import ROWS
 from simulation.engine.operations.supervisor import SimulatedSupervisor
 from simulation.trips import PLACES, app

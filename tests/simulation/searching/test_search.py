@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from raytx import DefiniteError
 from raytx.cli.main import cli
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.rpc import batching
+from raytx.rpc import batching
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule, search
 from raytx.testing.simulation.clusters.app_errors import Breach

@@ -6,8 +6,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.shared_policy import tries
-from raytx.orchestrator.wire.messages import ActKind
+from raytx.shared_policy import tries
+from raytx.wire.messages import ActKind
 from simulation.box_office import (
     BUG,
     DECLINED_CALL,

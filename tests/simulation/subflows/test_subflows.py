@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from diner import app, verdict
-from raytx.orchestrator.wire.records import Decision
 from raytx.testing import Options, Simulator, Workload, given
+from raytx.wire.records import Decision
 from simulation import subflow_orders
 from simulation.engine.checks.subflows import repeated_dos, wrong_undos
 from simulation.engine.observers.situations import Situation

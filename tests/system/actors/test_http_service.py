@@ -26,12 +26,12 @@ from raytx.actors import http_service
 from raytx.actors.http_service import JsonObject
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.providers.call_errors import is_unreachable
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OutsideCall
-from raytx.orchestrator.limits import RESULT_BYTES_MAX
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.app_code.user_code import describe_failure
+from raytx.application.app import App
+from raytx.errors import DefiniteError, IndefiniteError, OutsideCall
+from raytx.limits import RESULT_BYTES_MAX
 from raytx.testing import check_app
+from raytx.wire.messages import Command, Kind
 from system.actors.http_server import Request, answer, no, served, yes
 
 SECRET = "whsec_" + base64.b64encode(b"0123456789abcdefghijklmn").decode()

@@ -13,8 +13,8 @@ from benchmarks.run_plan import Measured, Plan
 from benchmarks.stages import Stages
 from benchmarks.stores import SHOP, BaselineStores
 from raytx.actors.runtime.stored_state.store import value_crc
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.application.app import load_app
+from raytx.storage.data_directory import DataDirectory
 
 ORDERS = 20
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 
 
 @pytest.fixture(scope="module")

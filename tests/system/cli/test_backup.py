@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 
 # This program signals itself as soon as it has copied something.
 KILLED = """

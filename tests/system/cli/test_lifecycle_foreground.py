@@ -13,8 +13,8 @@ import pytest
 from child_processes import ChildProcess
 from containers import NEW_CONTAINER, needs_containers
 from polling import WAIT_S, until
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.processes import identify
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.processes import identify
 from signals import send_signal
 
 WITHOUT_RAY = Path(__file__).parents[1] / "deploy/supervisor_without_ray"

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from raytx import App, connect
 from raytx.cli.main import DEFAULT_APP, cli
 from raytx.deploy import start_stop
-from raytx.orchestrator.storage.place import Place
+from raytx.storage.place import Place
 from system.deploy.in_process import inn
 from system.deploy.small_deployment import SmallDeployment
 

@@ -10,15 +10,15 @@ from built_commands import build_cli
 from raytx.actors.shop import app as shop
 from raytx.admin.typed_times import parse_time
 from raytx.cli.lifecycle import parse_settings
-from raytx.orchestrator.definitions.settings import LogLevel
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+from raytx.definitions.settings import LogLevel
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.telemetry.event_log import configure_logging, log_event
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Begun, Decided, Decision, Ended
 from unit.console.site import transaction_id, usual_records, write_log
 
 # 2025-11-22T18:40:00Z

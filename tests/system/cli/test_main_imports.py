@@ -8,7 +8,7 @@ import pytest
 
 from raytx.actors.shop import app as shop
 from raytx.cli.command_list import COMMANDS
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 
 PROGRAM = """
 import atexit, json, sys

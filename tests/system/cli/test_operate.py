@@ -14,16 +14,16 @@ import pytest
 from raytx.admin.operator import ActionStatus, Operator
 from raytx.cli.operate import default_operator, exit_code
 from raytx.client.handle import OutcomeKind
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.definitions.settings import Settings
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Parked
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act, Begun, Decided, Decision, Parked
 from unit.cli.operator_commands import NOW_MS, PARKED, UNDECIDED, OperatorClient, outcome, run
 
 

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 from unit.console import market
 from unit.console.site import write_log
 

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from raytx.orchestrator.definitions.settings import Settings
+from raytx.definitions.settings import Settings
 from system.deploy.small_deployment import APP, SmallDeployment
 from unit.orchestrator.transaction_log.log_bench import Log
 

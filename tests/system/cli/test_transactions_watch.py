@@ -12,12 +12,12 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Ended, Parked
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act, Begun, Decided, Decision, Ended, Parked
 from unit.orchestrator.transaction_log.log_bench import NOW, Log
 
 LIMIT_S = 0.05

@@ -14,9 +14,9 @@ from pydantic import BaseModel
 
 from raytx.client.arguments import as_python
 from raytx.client.client import _Used
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError
+from raytx.definitions.definition import Step
+from raytx.definitions.saga import Saga
+from raytx.errors import DefiniteError
 
 
 class Sample(BaseModel):

@@ -16,11 +16,11 @@ import pytest
 
 from polling import WAIT_S
 from raytx import App, DefiniteError, connect
+from raytx.application.input_shape import FieldCheck, Shape, shape_of
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.gateway_client import GatewayTransport
-from raytx.orchestrator.application.input_shape import FieldCheck, Shape, shape_of
 from system.deploy.small_deployment import SmallDeployment
 
 MODULE = """

@@ -19,7 +19,7 @@ import psutil
 from raytx import IndefiniteError, connect
 from raytx.client import outbox
 from raytx.deploy import gateway_client
-from raytx.orchestrator.storage.processes import open_pidfd
+from raytx.storage.processes import open_pidfd
 from signals import send_signal
 from system.deploy.small_deployment import SmallDeployment
 

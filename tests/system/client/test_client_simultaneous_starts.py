@@ -24,9 +24,9 @@ from polling import WAIT_S
 from raytx import DefiniteError, connect
 from raytx.client.client import Client
 from raytx.deploy.connection import attachment
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import DeploymentRecord, Place, starting_again
-from raytx.orchestrator.storage.processes import identify
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import DeploymentRecord, Place, starting_again
+from raytx.storage.processes import identify
 from system.deploy.small_deployment import APP, SmallDeployment
 
 BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}

@@ -7,12 +7,12 @@ import tracemalloc
 from pydantic import BaseModel
 
 from raytx.client.connection import Connection
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
+from raytx.errors import OverloadedError
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import OverloadedError
-from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
+from raytx.wire.messages import OutcomeStatus, SubmitRequest
 
 FLOOD = 50_000
 OPEN_MAX = 4_096

@@ -12,7 +12,7 @@ from polling import WAIT_S, until
 from raytx import App, DefiniteError, IndefiniteError, Operator, connect
 from raytx.actors import shop
 from raytx.client import connecting, copies
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from system.client import club
 from system.deploy.small_deployment import SmallDeployment
 

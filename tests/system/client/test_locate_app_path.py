@@ -17,7 +17,7 @@ from raytx.client.locate import named_app
 SHOP = """
 from raytx import DefiniteError
 from raytx.checkers.list_append import app as lists
-from raytx.orchestrator.application.app import App
+from raytx.application.app import App
 from raytx.client.locate import named_app
 app = App(services=lists.services, flows=lists.flows)
 """
@@ -117,7 +117,7 @@ def test_an_app_is_named_after_its_module_but_known_under_its_importers(tmp_path
     program = """
 import web
 from raytx.client.locate import named_app
-from raytx.orchestrator.application.app import same_app
+from raytx.application.app import same_app
 path = named_app(web.app)[0]
 print(path, *(same_app(path, one) for one in ("worker:app", "process:other", "gone:app")))
 """

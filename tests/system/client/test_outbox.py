@@ -12,7 +12,7 @@ from polling import WAIT_S, until
 from raytx import DefiniteError, IndefiniteError, Operator, Settings, TransactionQuery, connect
 from raytx.client import outbox
 from raytx.client.copies import ClientCopy
-from raytx.orchestrator.errors import RefusedForNowError
+from raytx.errors import RefusedForNowError
 from system.client import club
 from system.deploy.small_deployment import SmallDeployment
 

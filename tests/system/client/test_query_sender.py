@@ -7,7 +7,7 @@ from __future__ import annotations
 import os
 
 from raytx.client.client import Client
-from raytx.orchestrator.errors import IndefiniteError
+from raytx.errors import IndefiniteError
 from unit.client.query_sender_fixtures import (
     Payment,
     client,  # noqa: F401 - a fixture

@@ -11,8 +11,8 @@ from polling import until
 from raytx.admin.operator import Operator
 from raytx.console import connection as module
 from raytx.console.connection import ConnectionState, ConsoleConnection
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.storage.data_directory import DataDirectory
 from system.deploy.small_deployment import SmallDeployment
 
 PAUSE = {"flow": "added_later", "who": "ann", "reason": "a test"}

@@ -18,8 +18,8 @@ from raytx.cli.dev.terminal import OrderLines
 from raytx.cli.main import cli
 from raytx.console.failures import failure_groups
 from raytx.console.security import Access
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.storage.data_directory import DataDirectory
 from unit.console.page_text import read, text_of
 from unit.console.site import ConsoleSite, shard_status
 

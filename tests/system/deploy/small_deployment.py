@@ -19,20 +19,15 @@ from typing import Any
 import msgspec
 
 from raytx.actors.shop import app
-from raytx.orchestrator.application.input_shape import shape_of
-from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.rpc.server import Endpoint
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import (
-    DIRECTORY_SCHEMA,
-    DeploymentRecord,
-    starting_again,
-    stopped,
-)
-from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.wire.messages import (
+from raytx.application.input_shape import shape_of
+from raytx.definitions.settings import PROTOCOL_VERSION, Settings
+from raytx.errors import ErrorCode
+from raytx.rpc.gateway import Gateway
+from raytx.rpc.server import Endpoint
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, starting_again, stopped
+from raytx.storage.processes import this_process
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
     OutcomeBatch,

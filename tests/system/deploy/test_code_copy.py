@@ -18,6 +18,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx import App
+from raytx.app_code.import_path import source_file_of
 from raytx.deploy import code_copy
 from raytx.deploy.code_copy import (
     BYTES_MAX,
@@ -26,9 +27,8 @@ from raytx.deploy.code_copy import (
     read_code,
     remove_other_code,
 )
-from raytx.orchestrator.app_code.import_path import source_file_of
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError
+from raytx.storage.data_directory import DataDirectory
 from system.deploy.copied_projects import APP, deploy, lay_out
 from system.deploy.small_deployment import SmallDeployment
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from raytx.app_code.import_path import CODE_PATH, join_paths
 from raytx.deploy.code_copy import duplicate_code, entries_of, pack_code, remove_other_code
-from raytx.orchestrator.app_code.import_path import CODE_PATH, join_paths
 from system.deploy.copied_projects import APP, deploy, lay_out
 
 FILES = {"shop/__init__.py": APP, "shop/rates.db": "", "shop/texts/a.txt": "a", "media/old": ""}
@@ -49,7 +49,7 @@ ALLOWED = [
 ]
 PROGRAM = """
 import logging, os, pathlib, shutil, sqlite3, sys, tempfile
-from raytx.orchestrator.application.app import load_app
+from raytx.application.app import load_app
 
 load_app("shop:app")
 base = pathlib.Path(sys.modules["shop"].__file__).absolute().parents[1]

@@ -21,14 +21,14 @@ from polling import WAIT_S
 from raytx import IndefiniteError, connect
 from raytx.client import connecting
 from raytx.client.client import Client
+from raytx.definitions.settings import Settings
 from raytx.deploy import gateway_client
 from raytx.deploy.connection.attachment import Deployment, attach, attach_or_start
 from raytx.deploy.gateway_client import GatewayTransport
 from raytx.deploy.start_stop import refuse_embedded
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.errors import DefiniteError
+from raytx.rpc.gateway import Gateway
+from raytx.storage.place import DeploymentRecord
 from system.deploy.small_deployment import SmallDeployment, in_a_process
 
 STOCK = [{"sku": "MUG", "quantity": 1}]
@@ -266,7 +266,7 @@ def test_an_embedded_deployment_waits_for_its_users_to_reconnect(tmp_path: Path,
 
 @pytest.mark.parametrize("for_any_host", [False, True])
 def test_a_new_gateway_waits_although_no_earlier_user_is_found_here(monkeypatch, for_any_host):
-    monkeypatch.setattr("raytx.orchestrator.rpc.server._node_ip", lambda: "127.0.0.1")
+    monkeypatch.setattr("raytx.rpc.server._node_ip", lambda: "127.0.0.1")
     unused = threading.Event()
     pids = [2**22 + 1]
     gateway = Gateway(Mock, Mock(), Mock(), unused.set, for_any_host=for_any_host, returning=pids)

@@ -20,7 +20,7 @@ from raytx.deploy.connection import attachment
 from raytx.deploy.processes.fork_server import ForkServer
 from raytx.deploy.start_stop import bring_down
 from raytx.deploy.supervisor import __main__ as supervisor
-from raytx.orchestrator.storage.processes import ask_to_end, end_process, identify
+from raytx.storage.processes import ask_to_end, end_process, identify
 from system.deploy.forked_workers import server, start_worker  # noqa: F401 - a fixture
 from system.deploy.small_deployment import SmallDeployment, in_a_process
 
@@ -75,8 +75,6 @@ def test_a_program_waits_for_its_deployment_to_stop(
     small = SmallDeployment(tmp_path / "data", owner=identify(child.pid))
     small.stop()
     # The process exits once the program has seen it running.
-    monkeypatch.setattr(
-        "raytx.orchestrator.storage.processes.is_local", lambda _: child.kill() or True
-    )
+    monkeypatch.setattr("raytx.storage.processes.is_local", lambda _: child.kill() or True)
     attachment.Deployment(small.directory, small.record, shop).wait_for_end()
     assert child.poll() is not None

@@ -17,15 +17,15 @@ from pathlib import Path
 import pytest
 
 from polling import until
+from raytx.definitions.settings import Settings
 from raytx.deploy.reloads.reload import reload_code
 from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL
 from raytx.deploy.start_stop import bring_down, bring_up
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.processes import is_alive, wait_for_exit
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.lost_work import BACKUP_NOTE
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import DeploymentRecord
+from raytx.storage.processes import is_alive, wait_for_exit
 from signals import send_signal
 
 APP = "from raytx import App\napp = App([], [])\nTEXT = 'old'\n"

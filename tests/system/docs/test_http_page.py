@@ -15,8 +15,8 @@ import pytest
 
 from raytx import App, HttpService
 from raytx.actors.http_service import JsonObject
-from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import check_app
+from raytx.wire.messages import Command, Kind
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/http-service.md").read_text()
 MODULES = dict(re.findall(r"^```python\n# (\w+)\.py\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))

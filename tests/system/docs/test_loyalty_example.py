@@ -12,8 +12,8 @@ import pytest
 from providers.loyalty import NEW, OLD, loyalty
 from raytx import HttpService, Refused
 from raytx.actors.http_service import JsonObject
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.errors import IndefiniteError
+from raytx.wire.messages import Command, Kind
 
 
 def send(url: str, kind: Kind, step: str, amount: int = 300, secret: str = OLD):

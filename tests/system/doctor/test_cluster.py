@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.deploy.supervisor.launcher import check_own_address
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 
 
 def test_a_supervisor_is_refused_if_it_cannot_listen_on_the_node_address() -> None:

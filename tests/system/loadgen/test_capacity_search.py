@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from raytx.errors import DefiniteError
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import PlacedOrders
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import DefiniteError
 
 
 class Deployment:

@@ -13,17 +13,17 @@ from rich.console import Console
 
 from polling import until
 from raytx.client.handle import Handle, Outcome, OutcomeKind
+from raytx.definitions.settings import Settings
+from raytx.errors import DefiniteError, IndefiniteError
 from raytx.loadgen import load, place
 from raytx.loadgen.chaos import during_load
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.load import run_load
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import CapacityResult
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord
-from raytx.orchestrator.storage.processes import this_process
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord
+from raytx.storage.processes import this_process
 from unit.actors.shop.shop_in_process import Shop
 
 

@@ -13,19 +13,19 @@ import pytest
 from polling import WAIT_S, async_until
 from raytx.actors.shop import app as shop
 from raytx.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.rpc.http_connections import Signer
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.definitions.definition import encode_plain
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import StepResult
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.retry import RetryPolicy
+from raytx.rpc.http_connections import Signer
 from raytx.serve import webhooks as module
 from raytx.serve.app import create_app
 from raytx.serve.webhooks import Webhooks
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import StepResult
+from raytx.wire.records import Decided, Decision
 from system.serve.webhook_receiver import (
     SECRET,
     receiver,  # noqa: F401 - a fixture

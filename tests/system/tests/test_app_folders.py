@@ -2,8 +2,8 @@ from contextlib import closing
 from pathlib import Path
 
 from app_folders import in_own_folder
+from raytx.app_code.import_path import import_path
 from raytx.deploy.code_copy import CodeCopier
-from raytx.orchestrator.app_code.import_path import import_path
 
 
 def test_a_deployment_copies_only_the_modules_of_the_app(tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from child_processes import ChildProcess
 from containers import NEW_CONTAINER, needs_containers
 from polling import WAIT_S, until
-from raytx.orchestrator.storage.processes import identify, wait_for_exit
+from raytx.storage.processes import identify, wait_for_exit
 from signals import StrangerError, innermost_pid, send_signal
 
 HANDLES = [int, psutil.Process, identify]

@@ -11,9 +11,9 @@ from pydantic import BaseModel
 from command_terms import changed
 from raytx import TooLittle
 from raytx.actors.service import Refused, SerializableService, Service, State
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
+from raytx.definitions.definition import encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
 
 NOW_MS = 1_700_000_000_000
 

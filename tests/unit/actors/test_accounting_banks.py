@@ -6,7 +6,7 @@ import pytest
 
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.testing.benches import ServiceBench
 from two_banks import app, sample_transfer, transfer
 from two_banks.accounts import Accounts, Promised

@@ -10,17 +10,17 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import Participant
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.application.app import App
+from raytx.application.participant import Participant
+from raytx.definitions.definition import encode_plain
+from raytx.errors import DefiniteError
+from raytx.storage.sqlite.readers import SqliteServiceSnapshot
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.storage.tables import SupersededError
 from raytx.testing.benches import ServiceBench
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Status
 from unit.actors.vault import Held, Hold, Vault
 
 P = Kind.PREPARE

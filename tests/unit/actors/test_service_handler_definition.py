@@ -12,10 +12,10 @@ import pytest
 from pydantic import BaseModel, Field, RootModel
 
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Context, Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.application.app import App
+from raytx.definitions.definition import Context, Step
+from raytx.definitions.saga import Saga
+from raytx.errors import DefiniteError, ErrorCode
 
 
 class Seat(BaseModel):

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from raytx.actors.http_service import HttpService
 from raytx.actors.service import NotYet, Refused, SerializableService, Service, State
 from raytx.actors.sql_service import SqlService
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.errors import DefiniteError, ErrorCode
 
 
 class Seat(BaseModel):

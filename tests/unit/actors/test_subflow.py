@@ -22,8 +22,8 @@ from raytx import (
     Subflow,
     Tx,
 )
-from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX
-from raytx.orchestrator.limits import NESTING_MAX
+from raytx.definitions.definition import INPUT_BYTES_MAX
+from raytx.limits import NESTING_MAX
 from raytx.testing import given
 
 OPENING = "open_ticket.prepare"

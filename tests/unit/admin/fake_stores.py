@@ -11,20 +11,20 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.admin.audit.auditor import AuditReport, audit_snapshots
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import (
+from raytx.application.app import App
+from raytx.application.participant import (
     LedgerReader,
     LedgerRow,
     LockedStep,
     ServiceAudit,
     StepState,
 )
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.definitions.service_kind import ServiceKind
+from raytx.definitions.definition import Step
+from raytx.definitions.saga import Saga
+from raytx.definitions.service_kind import ServiceKind
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Begun, Resolved, StoredTransaction, TransactionState
+from raytx.wire.ids import make_id
+from raytx.wire.records import Begun, Resolved, StoredTransaction, TransactionState
 
 BEGAN_MS = 1_700_000_000_000
 ENDED = {"committed", "aborted"}

@@ -4,7 +4,7 @@ from typing import Any
 
 from raytx.admin.health.observation import Observed
 from raytx.orchestrator.transaction_log.queries import Backlog
-from raytx.orchestrator.wire.statuses import ActorStatus, read_status
+from raytx.wire.statuses import ActorStatus, read_status
 
 NOW_MS = 1_000_000
 LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from raytx.admin.typed_times import parse_age, parse_moment, parse_time, utc_remark
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 
 NOON = int(datetime(2025, 3, 8, 12, tzinfo=UTC).timestamp() * 1_000)
 DAY_MS = 86_400_000

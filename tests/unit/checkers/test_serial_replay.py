@@ -22,15 +22,15 @@ from raytx import (
     Step,
     Tx,
 )
+from raytx.app_code.cpu_limit import thread_limit
+from raytx.application.participant import LedgerRow
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
-from raytx.orchestrator.app_code.cpu_limit import thread_limit
-from raytx.orchestrator.application.participant import LedgerRow
+from raytx.definitions.definition import encode_plain
 from raytx.orchestrator.core.flows.moves import Commit
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.definitions.definition import encode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.messages import NO_FIELDS
-from raytx.orchestrator.wire.records import (
+from raytx.wire.messages import NO_FIELDS
+from raytx.wire.records import (
     Begun,
     Decided,
     Decision,
@@ -40,7 +40,7 @@ from raytx.orchestrator.wire.records import (
     Signalled,
     StepAnswer,
 )
-from raytx.orchestrator.wire.step_names import BUILT_IN
+from raytx.wire.step_names import BUILT_IN
 
 
 class Number(BaseModel):

@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 from built_commands import build_cli
 from raytx.actors.shop import app as shop
 from raytx.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import ActKind
+from raytx.wire.ids import make_id
+from raytx.wire.messages import ActKind
 
 NOW_MS = 1_763_836_800_000
 UNDECIDED = make_id(NOW_MS, 7, 1, 1)

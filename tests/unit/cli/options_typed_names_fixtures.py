@@ -10,12 +10,12 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Parked
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Begun, Decided, Decision, Parked
 
 NOW = 1_741_435_200_000
 # A key that looks like an id

@@ -19,13 +19,13 @@ from raytx.admin.operator import Operator
 from raytx.admin.timeline.chart import TrackPhase, tracks
 from raytx.admin.timeline.history import join_timeline, timeline, with_live_state
 from raytx.admin.transactions.waits import lock_waiters
+from raytx.application.participant import LedgerRow, LockedStep
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.cli.top import frame, view
-from raytx.orchestrator.application.participant import LedgerRow, LockedStep
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.data_directory import DataDirectory
+from raytx.telemetry.metrics import MetricsSnapshot
 from unit.cli.operator_commands import OperatorClient, outcome, run
 from unit.console import market
 from unit.console.market import (

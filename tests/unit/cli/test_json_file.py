@@ -11,8 +11,8 @@ import pytest
 
 from raytx.cli import json_file
 from raytx.cli.json_file import read_documents
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.values import json_documents
+from raytx.errors import DefiniteError
+from raytx.values import json_documents
 
 ONE = {"street": "Am Bühl 3\u2028\u2029\x85 links", "name": "Žofie 😀", "amount": 1.5, "none": None}
 TWO = {"n": [1, {"m": [[]]}], "text": 'a \\ " \n end'}

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 
 from raytx.cli.load import parse_columns
 from raytx.cli.main import cli
+from raytx.errors import DefiniteError
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.baskets import Basket
-from raytx.orchestrator.errors import DefiniteError
 
 HEADER = "Beleg;StockCode;Quantity;Price;Customer ID;Country"
 ORDERS = f"""{HEADER}

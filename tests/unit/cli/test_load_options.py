@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from raytx.cli.load import parse_arrivals, parse_faults, parse_search, parse_share
+from raytx.definitions.settings import Settings, Transport
+from raytx.errors import DefiniteError
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.load import check_attached
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.retail import LineRange, parse_lines
-from raytx.orchestrator.definitions.settings import Settings, Transport
-from raytx.orchestrator.errors import DefiniteError
 
 HEADER = "InvoiceNo,StockCode,Quantity,UnitPrice,CustomerID\n"
 

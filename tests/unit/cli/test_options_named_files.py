@@ -10,8 +10,8 @@ from raytx import DefiniteError
 from raytx.cli.lifecycle import parse_settings
 from raytx.cli.web import TOKEN_VARIABLE, _token, _webhook_secret
 from raytx.loadgen.results.schema import read_results
-from raytx.orchestrator.values.text_files import SMALL_FILE_BYTES_MAX
 from raytx.serve.tokens import read_tokens
+from raytx.values.text_files import SMALL_FILE_BYTES_MAX
 
 SECRET = "BZh" + "0123456789abcdef" * 2
 READERS = {

@@ -12,8 +12,7 @@ import pytest
 from raytx.actors.shop import app as shop
 from raytx.cli.lifecycle import parse_settings
 from raytx.deploy.supervisor.deployment import start_deployment
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.names import (
     Names,
     correct_names,
@@ -21,6 +20,7 @@ from raytx.orchestrator.transaction_log.names import (
     unknown_code_hint,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
+from raytx.storage.data_directory import DataDirectory
 from system.deploy.small_deployment import APP
 from unit.cli.options_typed_names_fixtures import (
     IDS,

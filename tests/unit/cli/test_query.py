@@ -11,8 +11,8 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.client.handle import QueryHandle
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.definitions.definition import encode_plain
+from raytx.errors import DefiniteError, IndefiniteError, RaytxError
 from unit.serve.till import APP
 
 ANSWER = {"balance_minor": 30, "card_token": "tok_1", "owner": "zoë"}

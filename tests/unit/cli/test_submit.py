@@ -27,8 +27,8 @@ from raytx.cli.submit import (
     submit_all,
 )
 from raytx.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from raytx.orchestrator.values.json_styles import NO_STYLES
+from raytx.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.values.json_styles import NO_STYLES
 from unit.serve import till
 
 

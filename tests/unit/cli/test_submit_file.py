@@ -10,11 +10,11 @@ import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, StrictInt
 
 from raytx.actors.service import Service, State
+from raytx.application.app import App
 from raytx.cli.submit import Submission, read_submissions
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError
+from raytx.definitions.definition import Step
+from raytx.definitions.saga import Saga
+from raytx.errors import DefiniteError
 
 
 class Room(BaseModel):

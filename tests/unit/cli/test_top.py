@@ -9,9 +9,9 @@ import pytest
 from rich.console import Console
 
 from raytx.cli.top import frame, view
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
-from raytx.orchestrator.wire.statuses import ActorStatus, read_status
+from raytx.histogram import Histogram
+from raytx.telemetry.metrics import MetricsSnapshot
+from raytx.wire.statuses import ActorStatus, read_status
 
 SILENT = {"pid": None, "epoch": None, "restarts": None, "state": "unreachable"}
 

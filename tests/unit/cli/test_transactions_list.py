@@ -11,7 +11,7 @@ from rich.console import Console
 from raytx.cli.output import print_result
 from raytx.cli.transactions import transactions_table
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
-from raytx.orchestrator.wire.records import Parked
+from raytx.wire.records import Parked
 
 NOW = 1_700_000_000_000
 ID = "018bcfe5680007000000010000000001"

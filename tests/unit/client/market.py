@@ -19,15 +19,15 @@ from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.client.connection import Connection
 from raytx.client.handle import Pending
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.rpc.transport import service_actor, shard_actor
-from raytx.orchestrator.values.json_styles import NO_STYLES
-from raytx.orchestrator.wire.messages import ClientBatch
+from raytx.errors import IndefiniteError
+from raytx.rpc.transport import service_actor, shard_actor
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.processes.process import Ports
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
+from raytx.values.json_styles import NO_STYLES
+from raytx.wire.messages import ClientBatch
 
 DAY_MS = 24 * 3_600_000
 

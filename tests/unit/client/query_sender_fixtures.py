@@ -13,11 +13,11 @@ import pytest
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.client.connection import Connection
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import Settings
 from raytx.deploy.connection.ray_share import RayShare
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.wire.messages import (
+from raytx.errors import ErrorCode, IndefiniteError
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     QueryBatch,
     QueryReply,

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import msgspec
 
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.wire.messages import (
+from raytx.errors import ErrorCode, IndefiniteError
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
     OutcomeBatch,

@@ -14,10 +14,10 @@ from raytx.actors.shop import app
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.client.connection import Connection
+from raytx.definitions.settings import Settings
 from raytx.deploy.connection.ray_share import RayShare
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, OverloadedError, RefusedForNowError
-from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, SubmitRequest
+from raytx.errors import DefiniteError, OverloadedError, RefusedForNowError
+from raytx.wire.messages import OutcomeMessage, OutcomeStatus, SubmitRequest
 from unit.client.scripted_shard import Shard, committed, full, silent
 from unit.waiting import WAIT_S
 

@@ -13,16 +13,16 @@ import pytest
 from raytx.client import connection as connection_module
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle
-from raytx.orchestrator.core.effects import database_away
-from raytx.orchestrator.errors import (
+from raytx.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
     OverloadedError,
     RefusedForNowError,
 )
-from raytx.orchestrator.wire.ids import partition_of_key
-from raytx.orchestrator.wire.messages import (
+from raytx.orchestrator.core.effects import database_away
+from raytx.wire.ids import partition_of_key
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
     LookupRequest,

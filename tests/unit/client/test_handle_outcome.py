@@ -13,8 +13,8 @@ from pydantic import AfterValidator, BaseModel, SecretStr
 
 from raytx import AnswerHandle, DefiniteError, MissingResultsError
 from raytx.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import StepResult
+from raytx.definitions.definition import encode_plain
+from raytx.wire.messages import StepResult
 
 
 def results(**by_step: object) -> tuple[StepResult, ...]:

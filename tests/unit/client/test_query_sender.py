@@ -12,8 +12,8 @@ import pytest
 
 from raytx.client import query_sender
 from raytx.client.client import Client
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
-from raytx.orchestrator.wire.messages import QueryReply, QueryRequest
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
+from raytx.wire.messages import QueryReply, QueryRequest
 from unit.client.query_sender_fixtures import (
     Payment,
     client,  # noqa: F401 - a fixture

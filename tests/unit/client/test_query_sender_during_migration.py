@@ -9,14 +9,8 @@ import pytest
 
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.client.query_sender import QUERY_S_DEFAULT, QuerySender, SnapshotQuery, SnapshotReader
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.wire.messages import (
-    SCHEMA_VERSION,
-    Position,
-    QueryBatch,
-    QueryReply,
-    QueryReplyBatch,
-)
+from raytx.errors import ErrorCode, IndefiniteError
+from raytx.wire.messages import SCHEMA_VERSION, Position, QueryBatch, QueryReply, QueryReplyBatch
 
 QUERY = SnapshotQuery("till", "total", b"")
 encode = msgspec.msgpack.encode

@@ -9,7 +9,7 @@ from typing_extensions import TypedDict
 
 from raytx import DefiniteError, Event
 from raytx.client.spelling import check_names, typo_in_event
-from raytx.orchestrator.values.boxes import model_for
+from raytx.values.boxes import model_for
 
 
 class Options(TypedDict, total=False):

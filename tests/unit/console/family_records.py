@@ -1,18 +1,10 @@
 """Builds the log records of transactions that start one another, and run subflows."""
 
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Parent, SubflowCall
-from raytx.orchestrator.wire.records import (
-    Decided,
-    Decision,
-    Ended,
-    FlowEnd,
-    LoggedStep,
-    Staged,
-    encode,
-)
-from raytx.orchestrator.wire.sends import StartStep
-from raytx.orchestrator.wire.step_names import OWN_SERVICE
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Parent, SubflowCall
+from raytx.wire.records import Decided, Decision, Ended, FlowEnd, LoggedStep, Staged, encode
+from raytx.wire.sends import StartStep
+from raytx.wire.step_names import OWN_SERVICE
 from unit.console.site import BEGAN_MS
 from unit.console.started_records import INPUT, flow
 

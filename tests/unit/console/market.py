@@ -21,9 +21,9 @@ from raytx import (
     StepFailed,
     Tx,
 )
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import (
+from raytx.definitions.definition import encode_plain
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import (
     Begun,
     Decided,
     Decision,

@@ -15,15 +15,15 @@ from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
+from raytx.definitions.definition import encode_plain
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Ended, Parked, Record
-from raytx.orchestrator.wire.statuses import ActorStatus, read_status
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.telemetry.metrics import MetricsSnapshot, MetricsWindow
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Act, Begun, Decided, Decision, Ended, Parked, Record
+from raytx.wire.statuses import ActorStatus, read_status
 
 # 2025-11-22T18:40:00Z
 BEGAN_MS = 1_763_836_800_000

@@ -2,18 +2,10 @@
 
 from pydantic import SecretStr
 
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    FlowEnd,
-    LoggedStep,
-    Signalled,
-    encode,
-)
-from raytx.orchestrator.wire.sends import StartStep
-from raytx.orchestrator.wire.step_names import OWN_SERVICE
+from raytx.definitions.definition import encode_plain
+from raytx.wire.records import Begun, Decided, Decision, FlowEnd, LoggedStep, Signalled, encode
+from raytx.wire.sends import StartStep
+from raytx.wire.step_names import OWN_SERVICE
 from unit.console.site import BEGAN_MS, HOSTILE, transaction_id
 
 PARENT, CHILD, RECEIVER = map(transaction_id, range(3))

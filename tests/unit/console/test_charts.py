@@ -18,9 +18,9 @@ from raytx.console.charts import (
     plots,
 )
 from raytx.console.pages import flow_metrics
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
-from raytx.orchestrator.wire.statuses import ActorStatus
+from raytx.histogram import Histogram
+from raytx.telemetry.metrics import MetricsSnapshot, MetricsWindow
+from raytx.wire.statuses import ActorStatus
 from unit.growth import LINEAR, growth
 
 

@@ -9,8 +9,8 @@ from raytx.admin.timeline.history import timeline
 from raytx.admin.transactions import descendants
 from raytx.cli.show import render
 from raytx.console.security import Access
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.records import Parked
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.records import Parked
 from unit.console import market
 from unit.console.family_records import FamilyRecords
 from unit.console.page_text import read, text_of

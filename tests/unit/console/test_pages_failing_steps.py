@@ -8,10 +8,10 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.records import Decided, Decision, Ended
-from raytx.orchestrator.wire.statuses import read_status
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import Loss
+from raytx.wire.records import Decided, Decision, Ended
+from raytx.wire.statuses import read_status
 from unit.console.site import BEGAN_MS, begun, transaction_id, write_log
 
 FAILING = {

@@ -4,9 +4,9 @@ import pytest
 
 from raytx.admin.audit.auditor import audit
 from raytx.console.security import Access
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.messages import FlowWait, Parent
-from raytx.orchestrator.wire.records import Ended, Staged
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.messages import FlowWait, Parent
+from raytx.wire.records import Ended, Staged
 from unit.console import market
 from unit.console.page_text import read, send, text_of
 from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, status_of, write_log

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 
 from raytx.cli.main import cli
 from raytx.console.security import Access
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import WaitingSteps
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Decided, Decision, Parked
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.records import Decided, Decision, Parked
 from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, begun, transaction_id, write_log
 
 REASON = f"a reviewer is asked {HOSTILE}"

@@ -2,8 +2,8 @@
 
 from raytx.console.security import Access
 from raytx.deploy.record import unreachable
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.statuses import read_status
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.statuses import read_status
 from unit.console.site import HOSTILE, ConsoleSite, status_of, usual_records, write_log
 
 

@@ -9,8 +9,8 @@ from base64 import b64encode
 import pytest
 
 from raytx.console.security import BODY_BYTES_MAX, FIELDS_MAX, SESSION_S, Access, checked_name
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError
+from raytx.storage.data_directory import DataDirectory
 from raytx.web_safety.pages import HEADERS
 from raytx.web_safety.token_file import AccessToken
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log

@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.deploy.record import has_same_actors
-from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord
-from raytx.orchestrator.storage.processes import ProcessId
-from raytx.orchestrator.version import VERSION
+from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord
+from raytx.storage.processes import ProcessId
+from raytx.version import VERSION
 
 PLANNED = DeploymentRecord(
     DIRECTORY_SCHEMA,

@@ -101,7 +101,7 @@ RUN_BY = {
     "integration/examples/test_web_shop.py": ["web_shop/run.py"],
     "unit/docs/test_web_protocol_page.py": ['"claim":', '"outcome": "prepared"'],
     "integration/examples/test_sql_service_on_ray.py": ["python sell.py"],
-    "unit/orchestrator/telemetry/test_metrics_shipped.py": ["scrape_configs"],
+    "unit/telemetry/test_metrics_shipped.py": ["scrape_configs"],
 }
 NOT_RUN = {
     "needs a Ray cluster of several machines": [

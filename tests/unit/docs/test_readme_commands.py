@@ -13,8 +13,8 @@ from pydantic import BaseModel
 
 from benchmarks.__main__ import cli as benchmarks
 from raytx.cli.main import cli
-from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.telemetry.event_log import EVENTS
+from raytx.definitions.settings import FaultSettings, Settings
+from raytx.telemetry.event_log import EVENTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -118,7 +118,7 @@ def test_a_wrong_command_or_option_is_found() -> None:
 def test_the_registry_lists_exactly_the_logged_events() -> None:
     named = {name for events in EVENTS.values() for name in events}
     logged = set(re.findall(r'log_event\(\s*"([a-z_]+)"', SOURCE))
-    assert logged - named == set(), "events that orchestrator/telemetry/event_log.py does not name"
+    assert logged - named == set(), "events that raytx/telemetry/event_log.py does not name"
     # The registry itself mentions each event once, so a logged event appears at least twice.
     assert [name for name in named if SOURCE.count(f'"{name}"') < 2] == [], "events nobody logs"
 

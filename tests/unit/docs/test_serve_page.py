@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from raytx.actors.shop.serializable import app as shop
-from raytx.orchestrator.definitions.definition import newest
+from raytx.definitions.definition import newest
 from raytx.serve.openapi import openapi_document
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/how-to/serve-http.md").read_text()

@@ -14,7 +14,7 @@ from packaging.requirements import Requirement
 from raytx.doctor import Health
 from raytx.doctor import machine as preflight
 from raytx.doctor.machine import CHECKS, SLOW, Machine, examine
-from raytx.orchestrator.errors import IndefiniteError
+from raytx.errors import IndefiniteError
 
 
 class Clock(NamedTuple):

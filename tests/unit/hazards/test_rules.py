@@ -3,8 +3,8 @@
 import pytest
 
 from raytx import App
+from raytx.application.app import rules_of
 from raytx.hazards.rules import DEFAULT_RULES, HAZARDS, Hazard, HazardRules, hazard_in, tagged
-from raytx.orchestrator.application.app import rules_of
 
 every_hazard = pytest.mark.parametrize("hazard", Hazard)
 

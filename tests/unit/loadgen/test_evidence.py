@@ -8,8 +8,8 @@ from contextlib import ExitStack, suppress
 import pytest
 from rich.console import Console
 
+from raytx.errors import config_error, unreachable_error
 from raytx.loadgen.evidence import Evidence
-from raytx.orchestrator.errors import config_error, unreachable_error
 
 
 @pytest.mark.parametrize(

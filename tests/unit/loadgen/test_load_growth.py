@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from raytx.application.participant import LedgerRow
 from raytx.loadgen.checker.isolation import VersionCheck
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.clients.history import ClientCall, History, Read, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.storage.place import Loss
+from raytx.storage.place import Loss
 from unit.growth import LINEAR, growth
 
 

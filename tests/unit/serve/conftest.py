@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 from unit.console.site import usual_records, write_log
 from unit.serve.api import OPEN_ORDER, FakeClient
 

@@ -10,17 +10,17 @@ from starlette.routing import Mount
 
 from integration.shop import order
 from raytx.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import (
+from raytx.definitions.definition import encode_plain
+from raytx.errors import (
     DefiniteError,
     ErrorCode,
     IndefiniteError,
     OverloadedError,
     RefusedForNowError,
 )
-from raytx.orchestrator.wire.messages import StepResult
 from raytx.serve import app as app_module
 from raytx.serve.app import create_app
+from raytx.wire.messages import StepResult
 from unit.serve.api import COMMITTED, ID, OPEN_INPUT, OPEN_ORDER, ORDERS, caller
 
 KEY = {"Idempotency-Key": "order-1"}

@@ -11,8 +11,8 @@ from pydantic import BaseModel, model_validator
 from raytx import App, DefiniteError, Saga
 from raytx.cli.submit import read_submissions
 from raytx.client.json_forms import _read_exactly
-from raytx.orchestrator.values.json_documents import read_document
 from raytx.serve.openapi import openapi_document
+from raytx.values.json_documents import read_document
 from unit.serve import till
 from unit.serve.api import caller
 

@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from integration.shop import order
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.serve.requests import BODY_BYTES_MAX
 from unit.serve.api import ID, ORDERS, URL, caller
 

@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.serve import ray_serve_app
 
 

@@ -9,14 +9,14 @@ import pytest
 from pydantic import BaseModel
 
 from integration.shop import order
+from raytx.app_code.user_code import describe_failure
 from raytx.client.handle import Outcome, OutcomeKind
 from raytx.client.json_forms import json_value
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.wire.messages import StepResult
+from raytx.definitions.definition import encode_plain
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.serve import app as app_module
 from raytx.serve.requests import INLINE_BYTES_MAX
+from raytx.wire.messages import StepResult
 from unit.serve import till
 from unit.serve.api import COMMITTED, ID, OPEN_ORDER, ORDERS, caller
 

@@ -8,11 +8,11 @@ from jsonschema import Draft202012Validator
 from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, RootModel
 
 from raytx import App, Event, Flow, Service, State, Tx
-from raytx.orchestrator.values.boxes import model_for
 from raytx.serve.openapi import _model_schemas
+from raytx.values.boxes import model_for
 from unit.client import market
-from unit.orchestrator.values.type_grammar import CENTS
 from unit.serve.api import caller
+from unit.values.type_grammar import CENTS
 
 
 class Scans(RootModel[list[str] | None]):

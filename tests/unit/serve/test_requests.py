@@ -8,9 +8,9 @@ import pytest
 from starlette.requests import Request
 
 from integration.shop import order
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.values import json_documents
+from raytx.errors import DefiniteError
 from raytx.serve import requests
+from raytx.values import json_documents
 from unit.serve.api import ID, ORDERS, caller
 
 KEY = {"Idempotency-Key": "order-1"}

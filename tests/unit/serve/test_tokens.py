@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx import DefiniteError
-from raytx.orchestrator.rpc.http_connections import Signer
+from raytx.rpc.http_connections import Signer
 from raytx.serve import Token, create_app
 from raytx.serve.tokens import read_tokens
 from raytx.serve.webhooks import _signers

@@ -11,9 +11,9 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import App, DefiniteError, Saga, Service, Settings, State, Step
 from raytx.client.handle import Handle, Outcome, OutcomeKind
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.values.json_styles import NO_STYLES
-from raytx.orchestrator.wire.messages import StepResult
+from raytx.definitions.definition import encode_plain
+from raytx.values.json_styles import NO_STYLES
+from raytx.wire.messages import StepResult
 
 
 class Payment(BaseModel):

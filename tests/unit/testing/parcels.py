@@ -23,7 +23,7 @@ from raytx import (
     StepFailed,
     Tx,
 )
-from raytx.orchestrator.application.participant import ServiceAudit
+from raytx.application.participant import ServiceAudit
 
 
 class Parcel(BaseModel):

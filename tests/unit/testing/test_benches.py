@@ -6,7 +6,7 @@ import pytest
 from pydantic import BaseModel, PrivateAttr, field_serializer
 
 from raytx import DefiniteError, NotYet, SerializableService, Service, State
-from raytx.orchestrator.limits import RESULT_BYTES_MAX
+from raytx.limits import RESULT_BYTES_MAX
 from raytx.testing import ServiceBench
 
 

@@ -4,9 +4,9 @@ import pytest
 
 from raytx import DefiniteError
 from raytx.hazards.rules import HazardRules
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Decided, Decision
 from raytx.testing.outside import Effect, Outside, ProviderBooks, keeping_books, provider_books
+from raytx.wire.ids import make_id
+from raytx.wire.records import Decided, Decision
 
 
 @pytest.mark.parametrize("decision", [Decision.COMMIT, Decision.ABORT])

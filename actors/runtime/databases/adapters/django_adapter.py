@@ -24,11 +24,11 @@ from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.databases.dialect import OF_VENDOR, dialect_named, dialect_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.handlers.operation import Refused
+from raytx.errors import config_error
 from raytx.lending.app_errors import UnsupportedCodeError
 from raytx.lending.django_escapes import watch_other_connections
 from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import watching
-from raytx.orchestrator.errors import config_error
 
 _LAZY: Final = (QuerySet, RawQuerySet, Iterator)
 _IS_LENT: Final = ContextVar("raytx_django", default=False)

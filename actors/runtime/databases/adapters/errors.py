@@ -8,7 +8,7 @@ from typing import Any, Final
 from raytx.actors.runtime.databases.dialect import dialect_of
 from raytx.actors.runtime.databases.port import Diagnosis
 from raytx.lending.drivers.driver_errors import OTHER_DRIVERS, chain_of, package_of
-from raytx.orchestrator.storage.postgres import app_transaction as app
+from raytx.storage.postgres import app_transaction as app
 
 _CONSTRAINT_CLASSES: Final = ("Violation)", "ViolationError)", "IntegrityError)")
 

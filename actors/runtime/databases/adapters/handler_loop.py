@@ -11,10 +11,10 @@ from functools import cache, partial
 from types import coroutine
 from typing import Any, Final
 
+from raytx.app_code import cpu_limit
+from raytx.app_code.time_limit import TookTooLongError
 from raytx.lending.concurrency.app_tasks import new_task
-from raytx.orchestrator.app_code import cpu_limit
-from raytx.orchestrator.app_code.time_limit import TookTooLongError
-from raytx.orchestrator.rpc.service_pools import ServiceExecutor
+from raytx.rpc.service_pools import ServiceExecutor
 
 _STARTING: Final = threading.Lock()
 _NAME: Final = "database-handlers"

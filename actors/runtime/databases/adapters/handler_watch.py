@@ -7,16 +7,16 @@ from typing import Any
 
 from raytx.actors.runtime.databases.adapters.lender import SQL_SERVICE, watch_connections
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
+from raytx.app_code.user_code import app_line, location_of
+from raytx.errors import ErrorCode
 from raytx.hazards.rules import HazardRules
 from raytx.lending.app_errors import HazardError
 from raytx.lending.link import Link, PsycopgLink
 from raytx.lending.loan import Loan
 from raytx.lending.savepoints.app_savepoints import SharedSavepoints
 from raytx.lending.watched_threads import watching
-from raytx.orchestrator.app_code.user_code import app_line, location_of
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.values.redaction import redact
+from raytx.limits import clipped
+from raytx.values.redaction import redact
 
 
 class HandlerWatch:

@@ -7,12 +7,12 @@ from functools import cache
 from typing import Final
 
 from raytx.actors.runtime.databases.attributes import isolation_of, settings_outlast_commits_of
+from raytx.app_code.user_code import app_line
 from raytx.hazards.rules import HazardRules
 from raytx.lending.escapes import watch_engines
 from raytx.lending.lender import KeyChecks, Lender
 from raytx.lending.watched_threads import note_background_threads, watch_threads
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.storage.app_sql import TransactionMisusedError
+from raytx.storage.app_sql import TransactionMisusedError
 
 SERVICE: Final = Lender(
     app_line, TransactionMisusedError, 'use a DatabaseService with transaction_isolation = "{}"'

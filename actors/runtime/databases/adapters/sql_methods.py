@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from raytx.actors.runtime.databases.dialect import dialect_of
 from raytx.actors.runtime.handlers.binding import HANDLER, definition_error
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.values.annotations import resolved, without_aliases
+from raytx.definitions.service_kind import ServiceKind
+from raytx.values.annotations import resolved, without_aliases
 
 TIMEOUT_MS_MAX: Final = 3_600_000
 _UNSPECIFIED: Final = (object, Any, inspect.Parameter.empty)

@@ -40,9 +40,9 @@ from raytx.actors.runtime.databases.lanes.worker_messages import (
 )
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.room import Allowance, LaneUse
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.rpc.transport import ActorPort
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.errors import IndefiniteError
+from raytx.rpc.transport import ActorPort
+from raytx.telemetry.event_log import log_event
 
 RECONNECT_S: Final = 0.2
 Done = Callable[[Any], None]

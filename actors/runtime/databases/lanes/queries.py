@@ -16,11 +16,11 @@ from raytx.actors.runtime.queries.query_server import (
     refuse_all,
     reply_to,
 )
-from raytx.orchestrator.app_code.cpu_limit import WAIT_S_MAX, thread_limit
-from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
-from raytx.orchestrator.wire.messages import QueryReply, QueryRequest
+from raytx.app_code.cpu_limit import WAIT_S_MAX, thread_limit
+from raytx.app_code.user_code import location_of
+from raytx.errors import ErrorCode
+from raytx.rpc.batching import BATCH_BYTES_MAX
+from raytx.wire.messages import QueryReply, QueryRequest
 
 
 class QueryPool:

@@ -22,10 +22,10 @@ from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause
 from raytx.actors.runtime.databases.protocol.room import Allowance, LaneUse
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import crash_mark_of
+from raytx.errors import ErrorCode
 from raytx.lending.savepoints.constraints import Deferrables
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.app_sql import TransactionLostError
-from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
+from raytx.storage.app_sql import TransactionLostError
+from raytx.telemetry.watchdog import ProgressCounter, Watchdog
 
 # An unused connection is closed after this time, unless it is the one that was used last.
 IDLE_S = 10.0

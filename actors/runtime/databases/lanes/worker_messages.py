@@ -7,8 +7,8 @@ import msgspec
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, Failure, FailureCause
 from raytx.actors.runtime.databases.protocol.room import LaneUse
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Wire
+from raytx.errors import ErrorCode
+from raytx.wire.messages import Wire
 
 PING_S: Final = 1.0
 # A service gives up on a worker's transactions if a ping has no answer after this time.

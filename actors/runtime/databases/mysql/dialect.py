@@ -20,8 +20,8 @@ from raytx.actors.runtime.databases.mysql.requirements import ignored_settings a
 from raytx.actors.runtime.databases.mysql.requirements import server_of as server_of
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
 from raytx.actors.runtime.databases.port import Handler, Warn
+from raytx.errors import config_error
 from raytx.hazards.rules import HazardRules
-from raytx.orchestrator.errors import config_error
 
 
 def explain_full_server(_options: Mapping[str, Any], _refusal: str) -> str:

@@ -18,7 +18,7 @@ from raytx.actors.runtime.databases.mysql.options import (
     InvalidOptionError,
     normalized,
 )
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 
 _KNOWN: Final = (*signature(pymysql.Connection).parameters, *TLS)
 _OF_LOGIN: Final = ("user", "password", "host", "port", "socket", "database")

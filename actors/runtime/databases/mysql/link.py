@@ -29,7 +29,7 @@ from raytx.actors.runtime.databases.port import IDLE_MS_MAX
 from raytx.lending.link import Link, as_text
 from raytx.lending.silence.routes import ListedSession, Login, Route
 from raytx.lending.silence.watcher import Watch
-from raytx.orchestrator.telemetry.event_log import silence_reporter
+from raytx.telemetry.event_log import silence_reporter
 
 _OLDEST: Final = 8, 4
 _ROLES: Final = "SELECT CURRENT_ROLE()"

@@ -17,7 +17,7 @@ from pymysql.charset import charset_by_name
 from pymysql.constants import CLIENT
 
 from raytx.actors.runtime.databases.dialect import DIALECT, MYSQL
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 
 NOT_MARIADB: Final = (
     "MariaDB cannot take part, because a crash during an XA transaction can stop its replication: "

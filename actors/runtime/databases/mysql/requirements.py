@@ -21,7 +21,7 @@ from raytx.actors.runtime.databases.mysql.errors import MysqlError, UnfitServer,
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import IGNORED
 from raytx.actors.runtime.databases.port import DatabaseServer
-from raytx.orchestrator.errors import config_error
+from raytx.errors import config_error
 
 NO_WEB_SERVICE: Final = (
     "a WebService needs PostgreSQL, because MySQL cannot lend one transaction to the sessions of a "

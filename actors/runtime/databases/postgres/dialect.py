@@ -19,8 +19,8 @@ from raytx.actors.runtime.databases.postgres.requirements import check_database 
 from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.hazards.rules import HazardRules
 from raytx.lending.link import Link
-from raytx.orchestrator.storage.postgres import connection as store_connection
-from raytx.orchestrator.storage.postgres.reader_pool import session_at
+from raytx.storage.postgres import connection as store_connection
+from raytx.storage.postgres.reader_pool import session_at
 
 
 def options_of_django(_service: str, wrapper: Any) -> dict[str, Any]:

@@ -38,7 +38,7 @@ from raytx.lending.savepoints.app_savepoints import Borrower
 from raytx.lending.settings.session_state import statement_for, without_own
 from raytx.lending.silence.login_limit import LOGIN_S_MAX
 from raytx.lending.statements import Effect
-from raytx.orchestrator.storage.postgres.connection import watched_link
+from raytx.storage.postgres.connection import watched_link
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 import psycopg
 
-from raytx.orchestrator.storage.postgres.connection import connect, watched_link
+from raytx.storage.postgres.connection import connect, watched_link
 
 _REPLACED: Final = {"lock_timeout": "lock_timeout_ms", "statement_timeout": "statement_timeout_ms"}
 _UNITS_MS: Final = {"ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}

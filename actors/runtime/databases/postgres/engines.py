@@ -16,12 +16,12 @@ from raytx.actors.runtime.databases.connector import Connector, handlers_of, has
 from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.postgres.connection import link_to, options_of_parts
 from raytx.actors.runtime.handlers.binding import definition_error
+from raytx.app_code.user_code import describe_failure, location_of
+from raytx.errors import config_error
 from raytx.lending.drivers.driver_errors import ReadOnlySessionError
 from raytx.lending.link import Link
-from raytx.orchestrator.app_code.user_code import describe_failure, location_of
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.postgres.connection import with_defaults
-from raytx.orchestrator.telemetry.event_log import silence_reporter
+from raytx.storage.postgres.connection import with_defaults
+from raytx.telemetry.event_log import silence_reporter
 
 _DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
 _IDENTITY: Final = (

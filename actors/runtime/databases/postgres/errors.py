@@ -8,7 +8,7 @@ from psycopg import Error, IntegrityError, NotSupportedError
 from raytx.actors.runtime.databases.port import Diagnosis, SpecialCase
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.drivers import driver_errors as errors
-from raytx.orchestrator.storage.postgres.connection import describe, lacks_room
+from raytx.storage.postgres.connection import describe, lacks_room
 
 NO_SLOT: Final = "53200"
 # These causes share their states with others, but come from other functions of the server.

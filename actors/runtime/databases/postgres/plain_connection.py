@@ -15,7 +15,7 @@ from raytx.lending.loan import Loan
 from raytx.lending.savepoints.app_savepoints import Borrower
 from raytx.lending.savepoints.own_sql import MUST_NOT_END
 from raytx.lending.statements import Effect
-from raytx.orchestrator.storage.postgres.app_transaction import guarded
+from raytx.storage.postgres.app_transaction import guarded
 
 
 class PlainConnection:

@@ -13,8 +13,8 @@ from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.protocol.jobs import without_votes
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.postgres.connection import describe, may_pass
+from raytx.errors import config_error
+from raytx.storage.postgres.connection import describe, may_pass
 
 _MAY_USE_TABLE = """
 SELECT coalesce(bool_and(has_table_privilege(to_regclass('raytx_receipts'), one)),

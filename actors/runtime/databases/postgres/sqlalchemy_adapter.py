@@ -26,6 +26,7 @@ from raytx.actors.runtime.databases.adapters.handler_loop import with_time_limit
 from raytx.actors.runtime.databases.adapters.lender import SQL_SERVICE
 from raytx.actors.runtime.databases.adapters.orm_objects import load_objects, objects_in
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
+from raytx.app_code.user_code import app_line
 from raytx.hazards.rules import Hazard
 from raytx.lending import patches
 from raytx.lending.app_errors import whole_stack
@@ -37,8 +38,7 @@ from raytx.lending.orms.sqlalchemy_connection import LentConnection, turns_of
 from raytx.lending.orms.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
 from raytx.lending.savepoints.app_savepoints import SharedSavepoints
 from raytx.lending.watched_threads import WATCHED
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.telemetry.event_log import log_event
 
 # An engine holds the cache of compiled statements, and what it has learned about its database.
 _ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()

@@ -22,8 +22,8 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Receipt, Run, Seal
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.receipt_names import BARRIER_TAG, CommittedVote, OrderName
+from raytx.wire.messages import Command, Kind
+from raytx.wire.receipt_names import BARRIER_TAG, CommittedVote, OrderName
 
 # The `txn` of each applied step begins with this text.
 OPEN_PREFIX: Final = f"{BARRIER_TAG}:"

@@ -18,9 +18,9 @@ from operator import attrgetter
 from typing import Final
 
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry, request_of
-from raytx.orchestrator.shared_policy import services as rules
-from raytx.orchestrator.wire.messages import A_ROW
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.shared_policy import services as rules
+from raytx.wire.messages import A_ROW
+from raytx.wire.step_names import StepKind
 
 # A holder counts as stuck once it has been waited for this long.
 STUCK_MS: Final = 250

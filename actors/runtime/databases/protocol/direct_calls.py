@@ -28,12 +28,12 @@ from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Receipt
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.shared_policy import services as rules
-from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
-from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of
-from raytx.orchestrator.wire.messages import Command, Kind, Status
-from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
+from raytx.errors import ErrorCode
+from raytx.shared_policy import services as rules
+from raytx.wire.direct_steps import Direct, DirectTerms
+from raytx.wire.ids import began_ms_of, fingerprint_of
+from raytx.wire.messages import Command, Kind, Status
+from raytx.wire.receipt_names import LostPeriod, OrderName
 
 # One statement records the commits of at most this many steps.
 MARKS_MAX: Final = 256

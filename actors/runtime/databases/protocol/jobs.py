@@ -9,11 +9,11 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.messages import Command, Wire
-from raytx.orchestrator.wire.reasons import Reason
+from raytx.errors import ErrorCode
+from raytx.limits import clipped
+from raytx.storage.place import Loss
+from raytx.wire.messages import Command, Wire
+from raytx.wire.reasons import Reason
 
 # These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
 FINISH_LANE: Final = -1

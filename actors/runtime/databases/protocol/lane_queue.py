@@ -23,8 +23,8 @@ from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import ANOTHER_PROGRAM
 from raytx.actors.runtime.databases.protocol.rerun_lines import RerunLines
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
-from raytx.orchestrator.shared_policy import services as rules
-from raytx.orchestrator.wire.messages import A_ROW
+from raytx.shared_policy import services as rules
+from raytx.wire.messages import A_ROW
 
 # After this many lost calls, a flow runs alone among those with the same first operation, and then
 # among all. The first rerun keeps nobody out, or rare conflicts would slow a busy service down.

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
-from raytx.orchestrator.values.plain import decode_plain, parts_of
+from raytx.values.plain import decode_plain, parts_of
 
 # Two flows may have fitted together only for a while, as when their product was sold out.
 PAIR_MS_MAX: Final = 10_000

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable
 
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS
+from raytx.storage.place import Loss
+from raytx.wire.ids import oldest_id
+from raytx.wire.receipt_names import CLOCK_SKEW_MS
 
 
 def outside_of(losses: Iterable[Loss], sealed_ms: str) -> str:

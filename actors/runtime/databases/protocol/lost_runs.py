@@ -18,9 +18,9 @@ from raytx.actors.runtime.databases.protocol.direct_calls import SharedCore
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Receipt
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Command, Status
-from raytx.orchestrator.wire.receipt_names import CommittedVote, OrderName
+from raytx.errors import ErrorCode
+from raytx.wire.messages import Command, Status
+from raytx.wire.receipt_names import CommittedVote, OrderName
 
 
 class ReplayingCore(SharedCore, Protocol):

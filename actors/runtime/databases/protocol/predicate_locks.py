@@ -10,7 +10,7 @@ from typing import Final
 
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import Failure
-from raytx.orchestrator.limits import clipped
+from raytx.limits import clipped
 
 # A flow that has been open for less time will probably end soon, or is not the cause.
 OPEN_MS_MIN: Final = 1_000

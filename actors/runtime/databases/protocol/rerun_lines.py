@@ -27,8 +27,8 @@ from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
 from raytx.actors.runtime.databases.protocol.entries import LineName, SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause, LineTurn
 from raytx.actors.runtime.databases.protocol.likely_losers import LikelyLosers
-from raytx.orchestrator.shared_policy import services as rules
-from raytx.orchestrator.shared_policy.services import Losses
+from raytx.shared_policy import services as rules
+from raytx.shared_policy.services import Losses
 
 # A rerun that has taken this long keeps nobody waiting, because its call may hang.
 TURN_MS_MAX: Final = 5_000

@@ -21,11 +21,11 @@ from raytx.actors.runtime.databases.protocol.jobs import (
     FailureCause,
 )
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.shared_policy import services as rules
-from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import A_ROW, Command, LockWait, Status
-from raytx.orchestrator.wire.step_names import BUILT_IN, StepKind
+from raytx.errors import ErrorCode
+from raytx.shared_policy import services as rules
+from raytx.wire.ids import is_id
+from raytx.wire.messages import A_ROW, Command, LockWait, Status
+from raytx.wire.step_names import BUILT_IN, StepKind
 
 # How many flows are remembered that have had the one rerun which a kind of failure allows.
 REMEMBERED_MAX: Final = 1_000

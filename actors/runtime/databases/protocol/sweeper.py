@@ -23,9 +23,9 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 from raytx.actors.runtime.databases.protocol.rerun_lines import note_wait
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, Handled, Work
-from raytx.orchestrator.shared_policy.services import STANDSTILL_MS
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.messages import (
+from raytx.shared_policy.services import STANDSTILL_MS
+from raytx.storage.place import Loss
+from raytx.wire.messages import (
     A_CONNECTION,
     A_ROW,
     A_WORKER,
@@ -36,8 +36,8 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     Status,
 )
-from raytx.orchestrator.wire.statuses import DatabaseReport, VoteReport
-from raytx.orchestrator.wire.step_names import seal_name
+from raytx.wire.statuses import DatabaseReport, VoteReport
+from raytx.wire.step_names import seal_name
 
 TICK_MS: Final = 50
 SWEEP_MS: Final = 1_000

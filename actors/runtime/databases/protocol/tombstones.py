@@ -21,8 +21,8 @@ These names and values are stored, and must never change.
 from typing import Final
 
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, Receipt
-from raytx.orchestrator.wire.ids import epoch_of
-from raytx.orchestrator.wire.messages import first_execution
+from raytx.wire.ids import epoch_of
+from raytx.wire.messages import first_execution
 
 TOMBSTONE_TAG: Final = "(tombstone) "
 # A shift of 1 ms could vanish when PostgreSQL's microseconds are rounded.

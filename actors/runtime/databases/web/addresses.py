@@ -8,7 +8,7 @@ from typing import Any
 from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.postgres.connection import options_of
 from raytx.actors.runtime.databases.web.definition import base_url_of
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 
 _DEFAULT_PORT = 5432
 

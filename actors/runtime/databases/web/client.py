@@ -20,7 +20,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     is_success,
 )
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
-from raytx.orchestrator.errors import ErrorCode
+from raytx.errors import ErrorCode
 
 # Runs requests in one transaction, and returns the responses up to the first that is not 2xx.
 Exchange = Callable[[list[WebRequest]], list[WebResponse]]

@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.databases.attributes import is_code, value_of
 from raytx.actors.runtime.handlers.binding import definition_error
-from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.rpc.http_connections import Signer, is_http_url
+from raytx.app_code.user_code import location_of
+from raytx.errors import DefiniteError, config_error
+from raytx.limits import LOCK_MS_MAX
+from raytx.rpc.http_connections import Signer, is_http_url
 
 _CLIENT_ERRORS: Final = range(400, 500)
 _OF_THE_APP: Final = {

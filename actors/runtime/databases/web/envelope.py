@@ -16,7 +16,7 @@ import httpx2
 import msgspec
 
 from raytx.hazards.rules import OF_MIDDLEWARE, ON_REQUEST, HazardRules
-from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, HttpAnswer, Signer, proxy_for
+from raytx.rpc.http_connections import CONNECT_S_MAX, HttpAnswer, Signer, proxy_for
 
 PATH: Final = "/_raytx/v1"
 READS: Final = ("GET", "HEAD")

@@ -32,9 +32,9 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebReply,
 )
 from raytx.actors.runtime.databases.web.outcomes import UPGRADE_MIDDLEWARE, Mistake, failure
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.extras import install_extra
-from raytx.orchestrator.rpc.http_connections import Signer
+from raytx.errors import ErrorCode
+from raytx.extras import install_extra
+from raytx.rpc.http_connections import Signer
 
 BUFFERED: Final = Mistake(
     "a proxy buffers the app's response, which `stays_open` needs as a stream",

@@ -27,10 +27,10 @@ from raytx.actors.runtime.databases.web.envelope import (
     redirect_remedy,
     retry_after_ms,
 )
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.reasons import Reason
+from raytx.errors import ErrorCode
+from raytx.limits import clipped
+from raytx.values.redaction import redact
+from raytx.wire.reasons import Reason
 
 # These statuses say nothing about the request itself, so a later attempt may succeed.
 _RETRIED: Final = (401, 403, 408, 425, 429)

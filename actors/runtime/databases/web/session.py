@@ -61,17 +61,17 @@ from raytx.actors.runtime.databases.web.open_transaction import (
 )
 from raytx.actors.runtime.databases.web.outcomes import UPGRADE_MIDDLEWARE, Mistake, misfit
 from raytx.actors.runtime.handlers.operation import Refused
+from raytx.app_code.user_code import app_line
+from raytx.errors import ErrorCode
 from raytx.hazards.rules import DEFAULT_RULES, OF_MIDDLEWARE, Hazard, HazardRules, hazard_in
 from raytx.lending.app_errors import whole_stack
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
-from raytx.orchestrator.storage.app_sql import Timeouts, TransactionLostError
-from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.telemetry.tracer import current_traceparent
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import Command
-from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.limits import LOCK_MS_MAX, clipped
+from raytx.storage.app_sql import Timeouts, TransactionLostError
+from raytx.telemetry.event_log import log_event
+from raytx.telemetry.tracer import current_traceparent
+from raytx.values.redaction import redact
+from raytx.wire.messages import Command
+from raytx.wire.receipt_names import OrderName
 
 # A claim must fit a JavaScript number.
 CLAIM_BITS: Final = 52

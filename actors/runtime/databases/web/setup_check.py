@@ -25,6 +25,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 from raytx.actors.runtime.databases.web.outcomes import Mistake
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.session import NO_REDIRECTS, old_middleware
+from raytx.errors import DefiniteError
 from raytx.hazards.rules import (
     DEFAULT_RULES,
     ON_REQUEST,
@@ -33,8 +34,7 @@ from raytx.hazards.rules import (
     hazard_in,
     is_refusal,
 )
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.postgres.connection import describe
+from raytx.storage.postgres.connection import describe
 
 _NO_PRIVILEGE = "42501"
 _NO_TABLE = "42P01"

@@ -15,9 +15,9 @@ from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.port import SpecialCase
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.hazards.rules import Hazard, HazardRules, tagged
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.step_names import StepKind, kind_of, query_method
 from raytx.testing.contract.databases.joined_steps import joined_name
+from raytx.wire.messages import Command, Kind
+from raytx.wire.step_names import StepKind, kind_of, query_method
 
 _UNACCEPTED: Final = re.compile(r"(\S+) accepted no request")
 # The errors of foreign keys and unique keys: PostgreSQL's SQLSTATEs, and MySQL's numbers.

@@ -22,7 +22,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.hazards.rules import Hazard
-from raytx.orchestrator.rpc.http_connections import Signer
+from raytx.rpc.http_connections import Signer
 
 # How long a write may follow its request, and still be noticed.
 ESCAPE_S_MAX = 1.0

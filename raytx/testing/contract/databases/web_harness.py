@@ -27,13 +27,10 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.setup_check import mistakes_of
+from raytx.definitions.asked import FlowStep
+from raytx.errors import config_error
 from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules
-from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.records import StepAnswer
-from raytx.orchestrator.wire.step_names import BUILT_IN
+from raytx.limits import clipped
 from raytx.testing.contract.databases.lane_harness import LaneHarness
 from raytx.testing.contract.databases.web_conformance import (
     TRIALS,
@@ -43,6 +40,9 @@ from raytx.testing.contract.databases.web_conformance import (
     sees_commit,
 )
 from raytx.testing.contract.report import ContractReport, Rule
+from raytx.values.redaction import redact
+from raytx.wire.records import StepAnswer
+from raytx.wire.step_names import BUILT_IN
 
 _ESCAPED = (
     "{} commits a write that stays if the flow aborts: write through the engine or alias that "

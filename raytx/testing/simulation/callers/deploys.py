@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from raytx.orchestrator.application.app import App
+from raytx.application.app import App
 from raytx.testing.simulation.clusters.cluster import BOOT_MS, RESTART_MS, SimulatedCluster
 from raytx.testing.simulation.layers import Layered
 from raytx.testing.simulation.workload import Workload, released

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, LoggedStep, Parked, Record, Resolved
+from raytx.definitions.definition import Step
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act, LoggedStep, Parked, Record, Resolved
 
 WHO = "operator"
 WHY = "because"

@@ -12,25 +12,17 @@ from collections.abc import Iterable
 from functools import partial
 
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
+from raytx.definitions.definition import Definition
+from raytx.definitions.flow import Flow
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.flows.sleepers import TIMER_MS_MAX
 from raytx.orchestrator.core.policy.pivots import MAY_ABORT, stored_protection
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import ActKind, FlowWait
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Parked,
-    Record,
-    Staged,
-    StoredTransaction,
-    Woken,
-)
 from raytx.testing.contract.events import sample_bodies, sample_item
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.workload import Signal
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import ActKind, FlowWait
+from raytx.wire.records import Begun, Decided, Parked, Record, Staged, StoredTransaction, Woken
 
 _REACTIONS = ("once", "once", "twice", "another body", "at the timeout", "late", "cancel")
 WAITS_MAX = 32

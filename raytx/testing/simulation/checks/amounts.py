@@ -13,15 +13,9 @@ from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.actors.service import Service
 from raytx.actors.sql_service import SqlService
-from raytx.orchestrator.app_code.user_code import (
-    app_line,
-    describe_failure,
-    fresh_context,
-    location_of,
-)
-from raytx.orchestrator.errors import OutsideCall
-from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.app_code.user_code import app_line, describe_failure, fresh_context, location_of
+from raytx.errors import OutsideCall
+from raytx.storage.memory.log_tables import LogContents
 from raytx.testing.contract.report import short
 from raytx.testing.contract.suspicions import placed
 from raytx.testing.fake_limits import NEEDS_FAKE
@@ -30,6 +24,7 @@ from raytx.testing.outside import Amount
 from raytx.testing.simulation.checks.final_state import AbsentServiceError, FinalState
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.stores.database_model import ReadableDatabase
+from raytx.wire.records import StoredTransaction
 
 OPENING_RUN: Final = "opening"
 Invariant = Callable[[Any], object]

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Any, overload
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.definitions.definition import Definition
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.values.boxes import unboxed
-from raytx.orchestrator.wire.records import Begun, Decision
+from raytx.definitions.definition import Definition
+from raytx.definitions.flow import Flow
+from raytx.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.testing.fakes import is_fake, was_left_out
 from raytx.testing.outside import Amount, ProviderBooks
 from raytx.testing.simulation.stores.database_model import ReadableDatabase
+from raytx.values.boxes import unboxed
+from raytx.wire.records import Begun, Decision
 
 if TYPE_CHECKING:
     from raytx.testing.simulation.clusters.cluster import SimulatedCluster

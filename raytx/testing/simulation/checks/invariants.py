@@ -7,28 +7,28 @@ from functools import partial
 from itertools import chain
 
 from raytx.admin.audit.rules import Found, judge, judge_unknown, plan_of, rows_of
-from raytx.orchestrator.application.app import rules_of
-from raytx.orchestrator.application.participant import LedgerReader
+from raytx.application.app import rules_of
+from raytx.application.participant import LedgerReader
+from raytx.definitions.definition import Context, Step, decode_plain
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.definition import Context, Step, decode_plain
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.shared_policy.standing import WOKEN_OR_STARTED
-from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.values.codec import to_plain
-from raytx.orchestrator.wire.ids import is_id, oldest_id
-from raytx.orchestrator.wire.messages import OutcomeStatus
-from raytx.orchestrator.wire.reasons import CURES, SIXTH_CALL
-from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
-from raytx.orchestrator.wire.replacements import plain_name
-from raytx.orchestrator.wire.step_names import AT_TURNS, BUILT_IN
+from raytx.shared_policy.standing import WOKEN_OR_STARTED
+from raytx.storage.memory.log_tables import LogContents
 from raytx.testing.outside import row_of
 from raytx.testing.simulation.checks.amounts import wrong_amounts
 from raytx.testing.simulation.checks.isolation import anomalies, differences_from_serial_run
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.workload import Answer, flows_of
+from raytx.values.codec import to_plain
+from raytx.wire.ids import is_id, oldest_id
+from raytx.wire.messages import OutcomeStatus
+from raytx.wire.reasons import CURES, SIXTH_CALL
+from raytx.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
+from raytx.wire.replacements import plain_name
+from raytx.wire.step_names import AT_TURNS, BUILT_IN
 
 # The broken guarantee and a description of the problem.
 Finding = tuple[Guarantee, str]

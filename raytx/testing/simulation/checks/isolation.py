@@ -10,17 +10,14 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from raytx.actors.runtime.handler_state.state import BatchState, QueryState, encode_value
+from raytx.application.app import App
+from raytx.application.participant import LedgerReader, LedgerRow
 from raytx.checkers import list_append
 from raytx.checkers.list_append import Observed, Operations, Read
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.errors import DefiniteError
+from raytx.definitions.definition import decode_plain
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.values.exported import JsonValues
-from raytx.orchestrator.wire.messages import OutcomeStatus
-from raytx.orchestrator.wire.records import Begun, Decision
 from raytx.testing.simulation.stores.storage import Stores
 from raytx.testing.simulation.workload import (
     NO_ARGUMENTS,
@@ -29,6 +26,9 @@ from raytx.testing.simulation.workload import (
     queries_for_snapshots,
 )
 from raytx.testing.simulation.world import World
+from raytx.values.exported import JsonValues
+from raytx.wire.messages import OutcomeStatus
+from raytx.wire.records import Begun, Decision
 
 States = Mapping[str, Mapping[str, Any]]
 

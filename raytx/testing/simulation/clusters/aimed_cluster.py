@@ -17,11 +17,6 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.wire.erasure import EraseRequest
-from raytx.orchestrator.wire.log_messages import AppendRequest, RedoReply, TakeReply
-from raytx.orchestrator.wire.messages import Command, CommandBatch, Position, ReplyBatch, Wire
-from raytx.orchestrator.wire.records import Decided
-from raytx.orchestrator.wire.step_names import BUILT_IN
 from raytx.testing.budget import OutOfTime, checkpoint, left_s
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
@@ -31,6 +26,11 @@ from raytx.testing.simulation.processes.process import NetworkMessage, Simulated
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Workload
+from raytx.wire.erasure import EraseRequest
+from raytx.wire.log_messages import AppendRequest, RedoReply, TakeReply
+from raytx.wire.messages import Command, CommandBatch, Position, ReplyBatch, Wire
+from raytx.wire.records import Decided
+from raytx.wire.step_names import BUILT_IN
 
 # The delay between an event and its fault.
 _AFTER_MS = (0, 0, 0, 2, 5, 30, 300)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.pivots import MAY_ABORT
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.records import Decided, Parked
-from raytx.orchestrator.wire.step_names import OWN_SERVICE
 from raytx.testing.contract.flows import await_advice
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.world import ViolationError, World
+from raytx.wire.records import Decided, Parked
+from raytx.wire.step_names import OWN_SERVICE
 
 # These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)

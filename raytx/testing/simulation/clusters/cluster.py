@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from raytx.orchestrator.application.participant import LedgerReader
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.rpc.transport import service_of_worker, worker_actors
-from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.application.participant import LedgerReader
+from raytx.errors import ErrorCode
+from raytx.rpc.transport import service_of_worker, worker_actors
+from raytx.storage.memory.log_tables import LogContents
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.network import Network
 from raytx.testing.simulation.clusters.scheduler import Scheduler

@@ -30,12 +30,12 @@ from raytx.orchestrator.core.policy import failures, isolation
 from raytx.orchestrator.core.policy import locks as lock_rules
 from raytx.orchestrator.core.recovery import recovery
 from raytx.orchestrator.core.state import not_yet
-from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.shard import actor as shard_actor
 from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.transaction_log import actor as log_actor
 from raytx.orchestrator.transaction_log import commits, erasures, watermark
 from raytx.orchestrator.transaction_log import store as log_store
+from raytx.rpc import batching
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.seeded_random import SeededRandom
 

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
-from raytx.orchestrator.app_code.time_limit import TookTooLongError
-from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.storage.tables import SupersededError
+from raytx.app_code.time_limit import TookTooLongError
+from raytx.errors import InvariantViolation
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
+from raytx.storage.tables import SupersededError
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.event_loop import EndlessLoopError

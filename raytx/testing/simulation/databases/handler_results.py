@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.actors.runtime.service_kinds import operations_of
+from raytx.application.app import rules_of
 from raytx.hazards.rules import hazard_in
-from raytx.orchestrator.application.app import rules_of
 from raytx.testing.contract.databases.handler_errors import handler_name, unaccepted_in
 from raytx.testing.contract.report import ContractReport
 from raytx.testing.simulation.databases.real_databases import RealDatabases

@@ -14,11 +14,11 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
 from unittest.mock import patch
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.application.app import App
+from raytx.errors import config_error
 from raytx.project.settings import Project
+from raytx.storage.postgres.url import find_url
+from raytx.telemetry.event_log import tell_program
 from raytx.testing.clock import beginning_at
 from raytx.testing.databases.scratch_servers import server_for
 from raytx.testing.private_databases.guarded_server import TemporaryServer

@@ -19,13 +19,13 @@ from raytx.actors.runtime.databases.adapters.errors import diagnosis_in
 from raytx.actors.runtime.databases.lanes.lane import Shared
 from raytx.actors.runtime.databases.port import LaneSession, SpecialCase
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.app_code.user_code import fresh_context, tracebacks_collected
 from raytx.lending.silence.watcher import stop_watching
-from raytx.orchestrator.app_code.user_code import fresh_context, tracebacks_collected
-from raytx.orchestrator.wire.messages import Command
 from raytx.testing.budget import checkpoint
 from raytx.testing.contract.databases.database_harness import Scratch
 from raytx.testing.contract.databases.handler_errors import HandlerErrors, WatchedLane
 from raytx.testing.simulation.databases.scratch_control import ScratchControl
+from raytx.wire.messages import Command
 
 # How long to wait before asking the server whether a job is blocked, at first and at most.
 _POLL_S_MIN: Final = 0.003

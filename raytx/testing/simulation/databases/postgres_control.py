@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import psycopg
 
-from raytx.orchestrator.storage.postgres.connection import with_defaults
+from raytx.storage.postgres.connection import with_defaults
 from raytx.testing.databases.app_database import DatabaseCopy
 from raytx.testing.databases.postgres_scratch import PostgresScratch
 

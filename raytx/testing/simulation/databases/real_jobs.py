@@ -18,8 +18,8 @@ from threading import RLock
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
-from raytx.orchestrator.app_code.user_code import Tracebacks, add_tracebacks, tracebacks_collected
-from raytx.orchestrator.errors import OutsideCall
+from raytx.app_code.user_code import Tracebacks, add_tracebacks, tracebacks_collected
+from raytx.errors import OutsideCall
 from raytx.testing.budget import checkpoint, deadline_s, limited, reporting_to
 from raytx.testing.contract.databases.handler_errors import HandlerErrors
 from raytx.testing.simulation.databases.real_databases import RealDatabases, Surveys

@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import why_not_in_memory
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.application.app import App
+from raytx.application.participant import why_not_in_memory
+from raytx.definitions.service_kind import ServiceKind
+from raytx.extras import from_extra
+from raytx.storage.postgres.url import DatabaseUrl
 from raytx.testing.fakes import without
 from raytx.testing.simulation.stores.storage import empty_journals
 

@@ -9,15 +9,15 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.app_code.user_code import tracebacks_collected
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.wire.records import Decision
+from raytx.app_code.user_code import tracebacks_collected
+from raytx.errors import DefiniteError
 from raytx.testing.budget import checkpoint
 from raytx.testing.databases.table_contents import Contents, Table
 from raytx.testing.simulation.databases.real_databases import RealDatabases
 from raytx.testing.simulation.sweeps.crash_sweep import EXAMPLES, Case, Trial, run_trial
 from raytx.testing.simulation.sweeps.crowds import Before, Crowd, Order, in_a_row
 from raytx.testing.simulation.workload import Workload
+from raytx.wire.records import Decision
 
 _EXAMPLES_MAX: Final = 64
 # The search ends once each row has this many rivals, and no wave has more than twice as many.

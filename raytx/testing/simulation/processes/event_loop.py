@@ -13,7 +13,7 @@ from math import ceil
 from typing import Any, NoReturn, Protocol
 
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process, outside_call
-from raytx.orchestrator.application.app_loop import as_running
+from raytx.application.app_loop import as_running
 
 # One event leads to this many callbacks only if they schedule each other without end.
 CALLBACKS_MAX = 1_000_000

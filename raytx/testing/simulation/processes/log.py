@@ -8,11 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from zlib import crc32
 
-from raytx.orchestrator.definitions.kept_keys import shortest_keys_kept_ms
-from raytx.orchestrator.storage.log_lookups import LogLookups
-from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.tables import StoreFullError
+from raytx.definitions.kept_keys import shortest_keys_kept_ms
 from raytx.orchestrator.transaction_log.actor import (
     PURGE_LIMIT,
     LogProcess,
@@ -20,15 +16,19 @@ from raytx.orchestrator.transaction_log.actor import (
     TransactionLog,
 )
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
-from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.orchestrator.wire.runs import of_start
+from raytx.storage.log_lookups import LogLookups
+from raytx.storage.memory.log_tables import LogContents
+from raytx.storage.place import Loss
+from raytx.storage.tables import StoreFullError
 from raytx.testing.simulation.decoders import APPEND, APPENDED
 from raytx.testing.simulation.processes.process import (
     NetworkMessage,
     SimulatedCall,
     SimulatedProcess,
 )
+from raytx.wire.log_messages import AppendReply, AppendRequest
+from raytx.wire.records import StoredTransaction
+from raytx.wire.runs import of_start
 
 
 class SimulatedLog(SimulatedProcess, LogProcess):

@@ -12,11 +12,11 @@ from pydantic import BaseModel
 from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers.operation import Call, Operation, Refused
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST
-from raytx.orchestrator.application.participant import Participant
-from raytx.orchestrator.definitions.flow import flows_run_by
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.application.participant import Participant
+from raytx.definitions.flow import flows_run_by
 from raytx.testing.simulation.observers.story import HandlerRun, Story
 from raytx.testing.simulation.processes.service import SimulatedService
+from raytx.wire.messages import Command, Kind
 
 
 class NarratedService(SimulatedService):

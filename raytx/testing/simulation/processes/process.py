@@ -11,25 +11,20 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.settings import (
-    FaultSettings,
-    LogLevel,
-    Transport,
-    make_settings,
-)
-from raytx.orchestrator.errors import IndefiniteError, unreachable_error
-from raytx.orchestrator.rpc.transport import CALL_S_MAX, ActorPort, MakePort
-from raytx.orchestrator.runtime.actor import Process
-from raytx.orchestrator.storage.writer_thread import Job, Writer
-from raytx.orchestrator.telemetry.watchdog import Watchdog
-from raytx.orchestrator.wire.runs import of_start
+from raytx.application.app import App
+from raytx.definitions.settings import FaultSettings, LogLevel, Transport, make_settings
+from raytx.errors import IndefiniteError, unreachable_error
+from raytx.rpc.transport import CALL_S_MAX, ActorPort, MakePort
+from raytx.runtime.actor import Process
+from raytx.storage.writer_thread import Job, Writer
+from raytx.telemetry.watchdog import Watchdog
 from raytx.testing.simulation.decoders import COMMANDS, REQUESTS
 from raytx.testing.simulation.layers import Layered
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.event_loop import SimulatedLoop
 from raytx.testing.simulation.workload import released, with_few_attempts
 from raytx.testing.simulation.world import World
+from raytx.wire.runs import of_start
 
 # The breaker's timeout is short, because a schedule lasts only seconds.
 BREAKER_SILENT_MS = 500

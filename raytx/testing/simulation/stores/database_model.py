@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
-from raytx.orchestrator.application.participant import ServiceAudit
+from raytx.application.participant import ServiceAudit
 
 
 class Moment(NamedTuple):

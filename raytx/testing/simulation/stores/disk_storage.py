@@ -12,13 +12,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.storage.sqlite.disk_failure import complete_copy_path, replace_failed
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
-from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSnapshot
+from raytx.application.app import App
+from raytx.storage.memory.log_tables import LogContents
+from raytx.storage.sqlite.disk_failure import complete_copy_path, replace_failed
+from raytx.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
+from raytx.storage.sqlite.schema import create_log, create_store
+from raytx.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
+from raytx.storage.tables import LogTables, ServiceTables, StoreSnapshot
 from raytx.testing.disk.device import Crashed, Operation
 from raytx.testing.disk.simulated_disk import SimulatedDisk
 from raytx.testing.simulation.stores.storage import InitialState, SqlStores, StoreHost, Stores

@@ -8,23 +8,23 @@ from collections.abc import Iterator, Sequence
 from operator import is_
 from typing import Any
 
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.tables import Turn
-from raytx.orchestrator.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
-from raytx.orchestrator.storage.sql_tables import COMMITS
-from raytx.orchestrator.storage.sqlite import schema
-from raytx.orchestrator.storage.sqlite.database import scratch_database
-from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, migrate
-from raytx.orchestrator.storage.sqlite.tables import (
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.log_rows import EXPIRED_COMMIT
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.tables import Turn
+from raytx.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
+from raytx.storage.sql_tables import COMMITS
+from raytx.storage.sqlite import schema
+from raytx.storage.sqlite.database import scratch_database
+from raytx.storage.sqlite.migrations import FIRST_SCHEMA, migrate
+from raytx.storage.sqlite.tables import (
     SPEND_KEY,
     SqliteLogTables,
     SqliteServiceTables,
     SqliteSql,
     keys_to_spend,
 )
-from raytx.orchestrator.storage.tables import PURGED, Columns, StoreSnapshot
+from raytx.storage.tables import PURGED, Columns, StoreSnapshot
 
 _META = "CREATE TABLE meta (name TEXT PRIMARY KEY, value);"
 _BY_TRANSACTION = ("transactions", "parkings", "flow_records", "resolutions", "raytx_labels")

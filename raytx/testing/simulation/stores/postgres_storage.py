@@ -20,32 +20,27 @@ import psycopg
 
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.runtime.under_test.blocked_connections import allow
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.storage.app_sql import Timeouts
-from raytx.orchestrator.storage.memory.journal import Point
-from raytx.orchestrator.storage.postgres.app_tables import AppTables
-from raytx.orchestrator.storage.postgres.connection import (
+from raytx.application.app import App
+from raytx.application.participant import LedgerReader, LedgerRow, ServiceAudit
+from raytx.definitions.service_kind import ServiceKind
+from raytx.errors import DefiniteError, config_error
+from raytx.storage.app_sql import Timeouts
+from raytx.storage.memory.journal import Point
+from raytx.storage.postgres.app_tables import AppTables
+from raytx.storage.postgres.connection import (
     PostgresConnection,
     PostgresSql,
     damaged,
     may_pass,
     user_error,
 )
-from raytx.orchestrator.storage.postgres.histories import enter_history
-from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
-from raytx.orchestrator.storage.postgres.schema import (
-    StoreEntry,
-    create_deployment,
-    create_store,
-    read_meta,
-)
-from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
-from raytx.orchestrator.storage.postgres.tables import PostgresTables
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import (
+from raytx.storage.postgres.histories import enter_history
+from raytx.storage.postgres.log_tables import PostgresLogTables
+from raytx.storage.postgres.schema import StoreEntry, create_deployment, create_store, read_meta
+from raytx.storage.postgres.service_tables import PostgresServiceTables
+from raytx.storage.postgres.tables import PostgresTables
+from raytx.storage.postgres.url import DatabaseUrl
+from raytx.storage.tables import (
     LOG_KIND,
     Columns,
     LogTables,

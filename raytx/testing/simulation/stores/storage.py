@@ -13,26 +13,15 @@ from typing import Any, NoReturn, Protocol
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.admin.audit.auditor import audit_snapshots
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import LedgerReader, StepState
-from raytx.orchestrator.storage.log_lookups import LogLookups, SqlLookups
-from raytx.orchestrator.storage.log_rows import bound_to, decode_record, digest_of_key, load_stored
-from raytx.orchestrator.storage.memory.journal import Journal, Point
-from raytx.orchestrator.storage.memory.log_tables import LogContents, MemoryLogTables
-from raytx.orchestrator.storage.memory.service_tables import (
-    MemoryServiceTables,
-    ServiceContents,
-    ledger_history,
-)
-from raytx.orchestrator.storage.tables import (
-    LogTables,
-    ServiceTables,
-    StoreError,
-    StoreFullError,
-    StoreSnapshot,
-)
+from raytx.application.app import App
+from raytx.application.participant import LedgerReader, StepState
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
-from raytx.orchestrator.wire.records import Decided
+from raytx.storage.log_lookups import LogLookups, SqlLookups
+from raytx.storage.log_rows import bound_to, decode_record, digest_of_key, load_stored
+from raytx.storage.memory.journal import Journal, Point
+from raytx.storage.memory.log_tables import LogContents, MemoryLogTables
+from raytx.storage.memory.service_tables import MemoryServiceTables, ServiceContents, ledger_history
+from raytx.storage.tables import LogTables, ServiceTables, StoreError, StoreFullError, StoreSnapshot
 from raytx.testing.clock import first_ms
 from raytx.testing.outside import ProviderBooks
 from raytx.testing.simulation.fault_options import Options
@@ -40,6 +29,7 @@ from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.database_model import DatabaseModel
 from raytx.testing.simulation.stores.journal_sql import JournalSql
+from raytx.wire.records import Decided
 
 
 class StoreHost(Protocol):

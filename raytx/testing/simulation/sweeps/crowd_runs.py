@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raytx.orchestrator.app_code.user_code import tracebacks_collected
-from raytx.orchestrator.definitions.definition import newest
+from raytx.app_code.user_code import tracebacks_collected
+from raytx.definitions.definition import newest
 from raytx.testing.budget import checkpoint
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.stores.storage import InitialState

@@ -8,7 +8,7 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
-from raytx.orchestrator.application.app import App
+from raytx.application.app import App
 from raytx.testing.simulation.sweeps.crash_sweep import Sweep, Trial, TrialResult
 from raytx.testing.simulation.sweeps.scripted_cluster import DatabaseFault, ProviderFault
 

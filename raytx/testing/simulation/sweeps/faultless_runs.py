@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from raytx.orchestrator.application.app import App
+from raytx.application.app import App
 from raytx.testing.budget import checkpoint
 from raytx.testing.simulation.checks.amounts import has_audit
 from raytx.testing.simulation.stores.storage import InitialState

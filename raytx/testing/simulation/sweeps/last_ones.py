@@ -11,8 +11,7 @@ from dataclasses import replace
 from itertools import permutations
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.app_code.user_code import tracebacks_collected
-from raytx.orchestrator.wire.records import Decision
+from raytx.app_code.user_code import tracebacks_collected
 from raytx.testing.budget import checkpoint
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.stores.storage import InitialState
@@ -26,6 +25,7 @@ from raytx.testing.simulation.sweeps.crash_sweep import (
 from raytx.testing.simulation.sweeps.crowd_runs import examples, prelude
 from raytx.testing.simulation.sweeps.crowds import Before, Crowd, Order, at_once, in_a_row
 from raytx.testing.simulation.workload import Workload
+from raytx.wire.records import Decision
 
 # The repeats of this many different examples race even for a refusal that has had its race. After
 # an earlier flow, each has an order of its own, so one stands for all.

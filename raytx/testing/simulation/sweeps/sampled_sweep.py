@@ -12,10 +12,10 @@ from functools import partial
 from itertools import chain, islice
 from math import isqrt
 
-from raytx.orchestrator.app_code.user_code import Tracebacks
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.flow import flows_run_by
-from raytx.orchestrator.errors import config_error
+from raytx.app_code.user_code import Tracebacks
+from raytx.application.app import App
+from raytx.definitions.flow import flows_run_by
+from raytx.errors import config_error
 from raytx.testing.budget import announce, checkpoint, left_s
 from raytx.testing.simulation.observers.story import Exercised
 from raytx.testing.simulation.stores.storage import InitialState

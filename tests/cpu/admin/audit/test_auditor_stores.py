@@ -15,11 +15,11 @@ from raytx.actors.runtime.stored_state.store import Store, value_crc
 from raytx.actors.shop.saga import app
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.timeline.history import timeline
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.wire.messages import OutcomeStatus
+from raytx.definitions.definition import encode_plain
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.wire.messages import OutcomeStatus
 from unit.actors.shop.shop_in_process import RETENTION_MS, Shop, order
 
 if TYPE_CHECKING:

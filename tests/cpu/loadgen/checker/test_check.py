@@ -11,8 +11,8 @@ from raytx.loadgen.checker.balances import SERVICES, Expected
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.checker.stores import Stores, read_log
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.ids import make_id, partition_of_key
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
+from raytx.wire.ids import make_id, partition_of_key
+from raytx.wire.records import Begun, Decided, Decision, Ended
 from unit.actors.shop.shop_in_process import order
 from unit.loadgen.checker.stores_in_memory import MemoryLog
 

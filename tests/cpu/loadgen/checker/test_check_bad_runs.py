@@ -14,8 +14,8 @@ import pytest
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.messages import Redrive
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Resolved
+from raytx.wire.messages import Redrive
+from raytx.wire.records import Begun, Decided, Decision, Ended, Parked, Resolved
 from unit.loadgen.checker.good_run import good_run
 
 UNKNOWN_ID = "f" * 32

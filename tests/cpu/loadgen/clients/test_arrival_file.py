@@ -9,8 +9,8 @@ from datetime import datetime, timedelta
 
 import pytest
 
+from raytx.errors import DefiniteError
 from raytx.loadgen.clients.arrivals import NS, read_arrivals
-from raytx.orchestrator.errors import DefiniteError
 from raytx.tables.cells import DecimalMark, TimeUnit
 from raytx.tables.table import TableFormat
 from unit.loadgen.workbook_file import write_workbook

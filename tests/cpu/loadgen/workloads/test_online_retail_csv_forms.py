@@ -12,9 +12,9 @@ import zipfile
 
 import pytest
 
+from raytx.errors import DefiniteError
 from raytx.loadgen.workloads.baskets import Line
 from raytx.loadgen.workloads.online_retail_csv import UNKNOWN_COUNTRY, Skipped, read_trace
-from raytx.orchestrator.errors import DefiniteError
 from raytx.tables.cells import DecimalMark
 from raytx.tables.table import TableFormat
 from unit.loadgen.order_files import HEADER, ROWS, save, text, typed

@@ -5,10 +5,10 @@ from unittest.mock import patch
 
 import pytest
 
+from raytx.definitions.settings import ServiceLimitsPolicy
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.flows.wake_quota import WakeQuota
-from raytx.orchestrator.definitions.settings import ServiceLimitsPolicy
-from raytx.orchestrator.wire.messages import Kind, Status, Tick
+from raytx.wire.messages import Kind, Status, Tick
 from unit.orchestrator.core.flows.flow_bench import FlowBench, _reply, flow_of, stock, take
 
 QUEUED = {"status": Status.WORKING, "code": "E_OVERLOADED", "calls": 1}

@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from raytx import App, Tx
 from raytx.admin.audit.sends import LinkedTransactions, broken_links
-from raytx.orchestrator.definitions.definition import decode_plain
+from raytx.definitions.definition import decode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
-from raytx.orchestrator.wire.records import Begun, Decision, FlowRecords, Signalled, Staged, Woken
 from raytx.testing import given
+from raytx.wire.messages import ActKind, FlowWait, Parent, Tick
+from raytx.wire.records import Begun, Decision, FlowRecords, Signalled, Staged, Woken
 from simulation import club
 from simulation.club import MONTH, Answer, Entry, Membership, answer, booking, ledger, seats
 from simulation.club_cluster import driven, in_ms

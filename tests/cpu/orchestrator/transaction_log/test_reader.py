@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.log_rows import crc_of, encode_record
-from raytx.orchestrator.storage.sqlite.database import create_database
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import (
+from raytx.storage.log_rows import crc_of, encode_record
+from raytx.storage.sqlite.database import create_database
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import (
     Begun,
     CancelledKey,
     Decided,

@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Parked
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.wire.records import Parked
 from unit.orchestrator.transaction_log.clock_machine import PERIOD, STEP, ClockMachine
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, Log
 

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 from polling import until
-from raytx.orchestrator.app_code.user_code import add_tracebacks
+from raytx.app_code.user_code import add_tracebacks
 from raytx.testing.budget import checkpoint
 from raytx.testing.contract.databases.handler_errors import HandlerErrors
 

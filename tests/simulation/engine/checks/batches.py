@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from raytx.orchestrator.definitions.batch import Batch
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.batches import BATCH_SERVICE
-from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.records import (
+from raytx.definitions.batch import Batch
+from raytx.definitions.definition import decode_plain
+from raytx.errors import ErrorCode
+from raytx.wire.batches import BATCH_SERVICE
+from raytx.wire.messages import Parent
+from raytx.wire.records import (
     Begun,
     CancelledKey,
     Decided,
@@ -20,7 +20,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
-from raytx.orchestrator.wire.sends import StartStep, decode_send
+from raytx.wire.sends import StartStep, decode_send
 
 
 def wrong_batches(

@@ -9,11 +9,11 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 
-from raytx.orchestrator.errors import ErrorCode
+from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.reasons import DEADLOCK, Reason
-from raytx.orchestrator.wire.records import Begun, Decided, Staged, Woken
 from raytx.testing.simulation.world import World
+from raytx.wire.reasons import DEADLOCK, Reason
+from raytx.wire.records import Begun, Decided, Staged, Woken
 
 # Like the app's own codes, these mean a refusal, a cancel or an expired wait.
 _LISTED = (ErrorCode.TOO_LITTLE, ErrorCode.TOO_LARGE, ErrorCode.CANCELLED, ErrorCode.WAIT_TIMEOUT)

@@ -6,18 +6,18 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 
 from raytx.admin.audit.rules import Found
-from raytx.orchestrator.application.participant import LedgerReader, StepState
-from raytx.orchestrator.definitions.flow import flows_run_by, undo_of
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.messages import ActKind, OutcomeStatus, Redrive
-from raytx.orchestrator.wire.records import Decision, StoredTransaction, TransactionState
+from raytx.application.participant import LedgerReader, StepState
+from raytx.definitions.flow import flows_run_by, undo_of
+from raytx.errors import ErrorCode
+from raytx.storage.memory.log_tables import LogContents
 from raytx.testing.simulation.checks.invariants import Finding, wrong_rows
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.decoders import REQUESTS
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.workload import flows_of
+from raytx.wire.ids import oldest_id
+from raytx.wire.messages import ActKind, OutcomeStatus, Redrive
+from raytx.wire.records import Decision, StoredTransaction, TransactionState
 from simulation.engine.checks.batches import wrong_batches
 from simulation.engine.checks.bystanders import lost_work
 from simulation.engine.checks.starts import broken_history, missing_ticks, repeated_effects

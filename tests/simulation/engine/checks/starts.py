@@ -7,17 +7,10 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from raytx.admin.audit.sends import broken_links
-from raytx.orchestrator.application.schedule import Schedule
-from raytx.orchestrator.wire.batches import BATCH_SERVICE
-from raytx.orchestrator.wire.messages import Parent, Tick
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Record,
-    Signalled,
-    StoredTransaction,
-    Woken,
-)
+from raytx.application.schedule import Schedule
+from raytx.wire.batches import BATCH_SERVICE
+from raytx.wire.messages import Parent, Tick
+from raytx.wire.records import Begun, Decided, Record, Signalled, StoredTransaction, Woken
 
 
 def broken_history(history: dict[str, StoredTransaction], oldest: str) -> Iterator[str]:

@@ -9,12 +9,9 @@ from collections import Counter, defaultdict
 from collections.abc import Container, Iterator, Mapping
 from itertools import chain
 
-from raytx.orchestrator.shared_policy.call_budget import (
-    REPLACEMENTS_MAX,
-    UNANSWERED_REPLACEMENTS_MAX,
-)
-from raytx.orchestrator.wire.records import Decision, StoredTransaction
-from raytx.orchestrator.wire.replacements import plain_name
+from raytx.shared_policy.call_budget import REPLACEMENTS_MAX, UNANSWERED_REPLACEMENTS_MAX
+from raytx.wire.records import Decision, StoredTransaction
+from raytx.wire.replacements import plain_name
 
 History = Mapping[str, StoredTransaction]
 

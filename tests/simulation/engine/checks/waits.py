@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from raytx.orchestrator.errors import ErrorCode
+from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.values.notes import same_content
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import Begun, Decided, Record, Signalled, Staged, Woken
 from raytx.testing.simulation.workload import Signal
+from raytx.values.notes import same_content
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import Begun, Decided, Record, Signalled, Staged, Woken
 
 
 def wrong_events(

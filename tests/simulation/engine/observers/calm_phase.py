@@ -11,12 +11,12 @@ from collections.abc import Callable, Hashable, Iterable
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.finishing import SYNC_EVERY_MS
 from raytx.orchestrator.core.policy.yielding import VICTIM_PAUSE_MS
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
-from raytx.orchestrator.wire.records import Decided, Ended, Parked, Record, Staged
 from raytx.testing.simulation.decoders import APPEND, COMMANDS, OUTCOMES, REPLIES, REQUESTS
+from raytx.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
+from raytx.wire.records import Decided, Ended, Parked, Record, Staged
 
 # The longest silence allowed. It exceeds any batching delay.
 SILENCE_MS_MAX = 100

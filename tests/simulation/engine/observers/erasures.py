@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 
 from raytx.actors.runtime.steps.locks import LockRow, LockTable
-from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
+from raytx.application.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.erasure import ERASED_TEXT, erased
+from raytx.wire.erasure import ERASED_TEXT, erased
 
 
 class Erasures:

@@ -10,31 +10,24 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.memory.journal import Journal, Point
-from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.storage.memory.tables import Turn
-from raytx.orchestrator.storage.tables import Owner
-from raytx.orchestrator.wire.ids import epoch_of, partition_of
-from raytx.orchestrator.wire.log_messages import (
+from raytx.storage.memory.journal import Journal, Point
+from raytx.storage.memory.log_tables import LogContents
+from raytx.storage.memory.tables import Turn
+from raytx.storage.tables import Owner
+from raytx.testing.simulation.workload import Answer
+from raytx.wire.ids import epoch_of, partition_of
+from raytx.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
     TakeRequest,
 )
-from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    Record,
-    TransactionState,
-)
-from raytx.testing.simulation.workload import Answer
+from raytx.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
+from raytx.wire.records import Begun, Decided, Decision, Ended, Record, TransactionState
 from simulation.engine.failure_catalogue import Marks
 
 # This many consecutive crashes during recovery count as a nested crash.

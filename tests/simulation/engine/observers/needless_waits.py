@@ -18,9 +18,9 @@ from raytx.actors.runtime.handler_state.quantities import AMOUNT_MAX
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.steps import locks
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.ids import begin_order
+from raytx.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
+from raytx.wire.step_names import StepKind
 from simulation.engine.observers.footprints import Footprint
 
 Committed = Callable[[str], bytes | None]

@@ -9,12 +9,16 @@ from collections.abc import Hashable, Iterable, Iterator
 
 from raytx.actors.runtime.steps.locks import Entry, LockTable
 from raytx.actors.runtime.stored_state.store import decode_lock
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.flows.parts import StepIdentity
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.erasure import EraseRequest
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, RedoReply, TakeReply
-from raytx.orchestrator.wire.messages import (
+from raytx.testing.simulation.clusters.aimed_cluster import content_of, name_of
+from raytx.testing.simulation.decoders import APPENDED
+from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
+from raytx.testing.simulation.world import World
+from raytx.wire.erasure import EraseRequest
+from raytx.wire.ids import began_ms_of
+from raytx.wire.log_messages import AppendResult, AppendStatus, RedoReply, TakeReply
+from raytx.wire.messages import (
     ALL_EXECUTIONS,
     Caution,
     Command,
@@ -28,7 +32,7 @@ from raytx.orchestrator.wire.messages import (
     SubflowCall,
     epoch_of_execution,
 )
-from raytx.orchestrator.wire.records import (
+from raytx.wire.records import (
     UNANSWERED,
     Begun,
     Decided,
@@ -40,11 +44,7 @@ from raytx.orchestrator.wire.records import (
     Woken,
     resume_step,
 )
-from raytx.orchestrator.wire.step_names import StepKind
-from raytx.testing.simulation.clusters.aimed_cluster import content_of, name_of
-from raytx.testing.simulation.decoders import APPENDED
-from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
-from raytx.testing.simulation.world import World
+from raytx.wire.step_names import StepKind
 from simulation.engine.observers.situations import Situation
 
 # Situations, each with a value that is true if the situation is present.

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from raytx.actors.runtime.steps.locks import Entry
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.wire.messages import Command, Kind
 
 # raytx trusts a transaction that keeps restarting, so that a slow or failing handler can end.
 RESTARTS_CHECKED_MAX = 16

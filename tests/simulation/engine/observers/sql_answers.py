@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterable, Iterator
 
 from raytx.checkers.serial_replay import got_no_vote
 from raytx.orchestrator.core.recovery.receipt_checks import CHECK_STEP
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision
-from raytx.orchestrator.wire.step_names import seal_name
+from raytx.wire.messages import Kind, Reply, Status
+from raytx.wire.records import Decided, Decision
+from raytx.wire.step_names import seal_name
 
 
 class SqlAnswers:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.wire.records import Decided
-from raytx.orchestrator.wire.step_names import TURNS, StepKind
+from raytx.definitions.definition import decode_plain
+from raytx.wire.messages import Command, Kind, Reply, Status
+from raytx.wire.records import Decided
+from raytx.wire.step_names import TURNS, StepKind
 
 _FINISHED = (Status.ACK, Status.APPLIED)
 # A service and a step, or a service and "" for all steps that take locks there.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raytx.orchestrator.wire.erasure import ForgetRequest
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.records import Ended, Record
 from raytx.testing.simulation.callers.operator import WHO, WHY
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.wire.erasure import ForgetRequest
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.records import Ended, Record
 
 
 class ErasingOperator:

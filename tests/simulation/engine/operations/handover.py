@@ -7,15 +7,15 @@ from functools import partial
 
 from raytx.deploy.record import POLL_S, START_S_MAX
 from raytx.deploy.reloads.handover import LEASE_MS, SHARD_S_MAX, Handover
-from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error
-from raytx.orchestrator.rpc.transport import service_actor
-from raytx.orchestrator.storage.place import Definitions
-from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.orchestrator.wire.runs import of_reload
+from raytx.errors import ErrorCode, RaytxError, config_error
+from raytx.rpc.transport import service_actor
+from raytx.storage.place import Definitions
 from raytx.testing.simulation.callers.deploys import SimulatedRelease, follow
 from raytx.testing.simulation.clusters.cluster import RESTART_MS, SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import SimulatedProcess
+from raytx.wire.records import StoredTransaction
+from raytx.wire.runs import of_reload
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations.releases import ON_SOME_ENTRIES, PlannedMigrationError
 from simulation.engine.operations.supervisor import SimulatedCheck, SimulatedSupervisor

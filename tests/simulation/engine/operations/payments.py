@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
 from raytx.orchestrator.core.recovery.served_requests import confirmation
-from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.wire.messages import Kind
 from simulation.engine.operations.orders import lineage_of, order_of, purchase_of
 
 KEYS_KEPT_MS = 24 * 3_600_000

@@ -13,15 +13,15 @@ from typing import Any, NoReturn
 
 from raytx.admin.data.export import export
 from raytx.client.changes import Change, Changes
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind
-from raytx.orchestrator.values.plain import decode_for_caller
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.log_messages import AppendResult
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.tables import LOG_KIND, StoreSnapshot, service_kind
 from raytx.testing.simulation.checks.isolation import TakenExport, differences_of_export
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.values.plain import decode_for_caller
+from raytx.wire.ids import began_ms_of
+from raytx.wire.log_messages import AppendResult
+from raytx.wire.records import Begun, Decided, Decision, Record
 from simulation.engine.observers.situations import Situation
 from simulation.engine.place import SimulatedPlace
 

@@ -11,7 +11,7 @@ from typing import Any
 from zlib import crc32
 
 from raytx.actors.runtime.migrations.state_migrations import StateMigration
-from raytx.orchestrator.application.app import App
+from raytx.application.app import App
 from raytx.testing.simulation.processes.event_loop import SimulatedLoop
 
 # The values of `Options.bad_migration`.

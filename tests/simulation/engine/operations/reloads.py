@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from raytx.application.app import App
 from raytx.deploy.check.migration_check import applied_migrations
 from raytx.deploy.reloads.handover import deploy_or_return
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.callers.deploys import POLL_MS, Deploys, SimulatedRelease
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.wire.runs import of_start
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations.handover import SimulatedHandover, kill_other_runs, refusals
 from simulation.engine.operations.releases import PlannedMigrationError, migrations_of, with_flaw

@@ -19,24 +19,12 @@ from raytx.actors.runtime.handlers.operation import Call
 from raytx.admin.data.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
 from raytx.admin.data.reconcile import DoubtfulWork, reconciliation, unfinished_work
 from raytx.admin.deployed import open_log
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.lost_requests import awaits_close
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.restores import BACKUP_NOTE
 from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.identities import order_mark
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, LostOrdersRequest
-from raytx.orchestrator.wire.messages import ActKind, Kind
-from raytx.orchestrator.wire.records import (
-    Act,
-    Begun,
-    Decision,
-    Record,
-    Signalled,
-    StoredTransaction,
-    Woken,
-)
+from raytx.storage.restores import BACKUP_NOTE
 from raytx.testing.simulation.callers.operator import WHO, WHY
 from raytx.testing.simulation.clusters.aimed_cluster import AimedCluster
 from raytx.testing.simulation.clusters.cluster import BOOT_MS, SimulatedCluster
@@ -45,6 +33,10 @@ from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.stores.database_model import Moment
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Signal, Workload
+from raytx.wire.identities import order_mark
+from raytx.wire.log_messages import AppendResult, AppendStatus, LostOrdersRequest
+from raytx.wire.messages import ActKind, Kind
+from raytx.wire.records import Act, Begun, Decision, Record, Signalled, StoredTransaction, Woken
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations import lost_orders
 from simulation.engine.operations.orders import first_ancestor, key_of, lineage_of, order_of

@@ -12,21 +12,21 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
+from raytx.application.app import App
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import next_requests, obstacles_of
 from raytx.deploy.check.migration_check import PROGRESS_S, MigrationTrials
 from raytx.deploy.check.obstacles import Obstacle
 from raytx.deploy.check.release_check import DeployClock, ReleaseCheck
 from raytx.deploy.reloads.handover import LEASE_MS
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.storage.place import Definitions
-from raytx.orchestrator.wire.runs import of_start
+from raytx.errors import IndefiniteError
+from raytx.storage.place import Definitions
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.callers.deploys import SimulatedRelease
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import SimulatedProcess
+from raytx.wire.runs import of_start
 from simulation.engine.observers.situations import Situation
 from simulation.engine.place import SimulatedPlace
 

@@ -9,24 +9,19 @@ from typing import TypeVar
 
 import msgspec
 
-from raytx.orchestrator.storage.tables import Owner
 from raytx.orchestrator.transaction_log.actor import LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.erasure import ForgetRequest
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import (
-    AppendReply,
-    AppendRequest,
-    AppendStatus,
-    TakeRequest,
-)
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import Begun, StoredTransaction
+from raytx.storage.tables import Owner
 from raytx.testing.simulation.decoders import APPEND
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.log import SimulatedLog
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedCall
+from raytx.wire.erasure import ForgetRequest
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendReply, AppendRequest, AppendStatus, TakeRequest
+from raytx.wire.messages import Kind
+from raytx.wire.records import Begun, StoredTransaction
 from simulation.engine.observers.failure_coverage import SLOW_MS
 from simulation.engine.place import SimulatedPlace
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.wire.messages import Command, Reply
-from raytx.orchestrator.wire.step_names import FENCE_OFF, RECEIPT
 from raytx.testing.simulation.databases.simulated_service import RealDatabaseProcess
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.wire.messages import Command, Reply
+from raytx.wire.step_names import FENCE_OFF, RECEIPT
 
 
 @layer

@@ -6,25 +6,18 @@ from functools import lru_cache, partial
 
 from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import Participant, ParticipantSpec
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.storage.vote_rows import read_votes
-from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import (
-    ALL_EXECUTIONS,
-    Command,
-    CommandBatch,
-    Kind,
-    Reply,
-    Status,
-)
-from raytx.orchestrator.wire.records import Decided, Decision, FlowRecords, StoredTransaction
-from raytx.orchestrator.wire.step_names import TURNS, StepKind
+from raytx.application.app import App
+from raytx.application.participant import Participant, ParticipantSpec
+from raytx.storage.tables import SupersededError
+from raytx.storage.vote_rows import read_votes
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.wire.ids import began_ms_of
+from raytx.wire.messages import ALL_EXECUTIONS, Command, CommandBatch, Kind, Reply, Status
+from raytx.wire.records import Decided, Decision, FlowRecords, StoredTransaction
+from raytx.wire.step_names import TURNS, StepKind
 from simulation.engine.processes.step_checks import StepChecks
 
 

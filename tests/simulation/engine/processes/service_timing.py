@@ -9,15 +9,15 @@ from typing import Any, NamedTuple, cast
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS
 from raytx.orchestrator.shard.service_channel import ServiceChannel
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import Command, CommandBatch, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.wire.records import Staged
 from raytx.testing.simulation.decoders import COMMANDS, INQUIRIES
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.world import World
+from raytx.wire.ids import partition_of
+from raytx.wire.messages import Command, CommandBatch, Inquiry, Kind, Reply, Status
+from raytx.wire.records import Staged
 from simulation.engine.processes.service_messages import is_abandoned
 
 # How long a service waits for the answers to its inquiries about prepared steps.

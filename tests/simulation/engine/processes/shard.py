@@ -10,20 +10,20 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.rpc.shortcuts import Shortcut
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
-from raytx.orchestrator.wire.log_messages import TakeReply
-from raytx.orchestrator.wire.messages import Inquiry, OutcomeStatus, Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record
-from raytx.orchestrator.wire.subflows import RunsAs, runs_as
+from raytx.rpc.shortcuts import Shortcut
+from raytx.storage.tables import SupersededError
 from raytx.testing.simulation.decoders import APPEND, APPENDED, INQUIRIES, REPLIES, REQUESTS
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import NetworkMessage
 from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
+from raytx.wire.log_messages import TakeReply
+from raytx.wire.messages import Inquiry, OutcomeStatus, Reply, Status
+from raytx.wire.records import Decided, Decision, Parked, Record
+from raytx.wire.subflows import RunsAs, runs_as
 from simulation.engine.processes.shortcut import SimulatedShortcut
 
 _TAKEN = msgspec.msgpack.Decoder(TakeReply)

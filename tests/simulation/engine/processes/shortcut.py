@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from raytx.orchestrator.rpc.shortcuts import Receive
+from raytx.rpc.shortcuts import Receive
 from raytx.testing.simulation.processes.process import (
     NetworkMessage,
     SimulatedCall,

@@ -23,12 +23,12 @@ from raytx.actors.runtime.steps.changes import steps_of
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.app_code.cpu_limit import thread_limit
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import ALL_ROWS, key_range
-from raytx.orchestrator.wire.messages import Command, Kind, Reply
+from raytx.app_code.cpu_limit import thread_limit
+from raytx.errors import ErrorCode
+from raytx.storage.tables import ALL_ROWS, key_range
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.world import World
+from raytx.wire.messages import Command, Kind, Reply
 from simulation.engine.observers.footprints import Footprint
 from simulation.engine.observers.needless_waits import WaitCheck
 from simulation.engine.observers.situations import Situation

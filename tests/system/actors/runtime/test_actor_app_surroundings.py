@@ -13,20 +13,14 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.orchestrator.app_code import user_code
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.application.app_decimals import AppDecimals
-from raytx.orchestrator.definitions.definition import Context as BuilderContext
-from raytx.orchestrator.values.codec import decode_plain, encode_plain
-from raytx.orchestrator.wire.messages import (
-    Command,
-    Kind,
-    QueryBatch,
-    QueryReplyBatch,
-    QueryRequest,
-)
-from raytx.orchestrator.wire.records import encode
+from raytx.app_code import user_code
+from raytx.application.app import load_app
+from raytx.application.app_decimals import AppDecimals
+from raytx.definitions.definition import Context as BuilderContext
 from raytx.testing.benches import ServiceBench
+from raytx.values.codec import decode_plain, encode_plain
+from raytx.wire.messages import Command, Kind, QueryBatch, QueryReplyBatch, QueryRequest
+from raytx.wire.records import encode
 from unit.actors.runtime.actor_rig import rig_of, txn  # noqa: F401 - a fixture
 
 ROUNDING = """

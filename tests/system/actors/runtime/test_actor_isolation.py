@@ -13,10 +13,10 @@ from polling import async_until
 from raytx.actors.runtime import service_actor as actor_module
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.queries import query_server, views
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import StoreError, SupersededError
-from raytx.orchestrator.wire.messages import Committing, Inquiry, Position
+from raytx.definitions.definition import decode_plain
+from raytx.errors import ErrorCode
+from raytx.storage.tables import StoreError, SupersededError
+from raytx.wire.messages import Committing, Inquiry, Position
 from unit.actors.runtime.isolation_rig import start  # noqa: F401 - a fixture
 from unit.actors.scripted_services import (
     NOW_MS,

@@ -18,10 +18,10 @@ from raytx.actors.shop import payment_intents
 from raytx.actors.shop.card_payment import CardPayment, CardRequest, PayBackRequest
 from raytx.actors.shop.payment import Authorized
 from raytx.actors.shop.payment_intents import KEYS_KEPT_MS, PaymentIntents
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.rpc.http_connections import UnknownEffectError
-from raytx.orchestrator.wire.ids import make_id
+from raytx.errors import DefiniteError
+from raytx.rpc.http_connections import UnknownEffectError
 from raytx.testing import ServiceBench
+from raytx.wire.ids import make_id
 
 PENCE = 1_530
 NOW_MS = time.time_ns() // 1_000_000

@@ -14,7 +14,7 @@ from polling import WAIT_S
 from providers.mail_server import Mailbox, receiving
 from raytx import Refused
 from raytx.actors.shop.email_notification import EmailNotification, EmailRequest, MailServer
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.testing import ServiceBench
 
 CERTIFICATE = Path(__file__).parents[1] / "self_signed.pem"

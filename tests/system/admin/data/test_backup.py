@@ -18,10 +18,10 @@ from raytx.actors.shop import app
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.data import backup
 from raytx.admin.data.backup import MARKER, back_up, unfinished_backups
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite import snapshots
-from raytx.orchestrator.storage.sqlite.database import open_reader
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite import snapshots
+from raytx.storage.sqlite.database import open_reader
 from unit.actors.shop.shop_in_process import Shop, order
 
 BOOKS = {

@@ -9,8 +9,8 @@ from polling import WAIT_S
 from raytx import App, Call, Flow, Saga, Service, Step, Tx, connect
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import observe
-from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.wire.statuses import read_status
+from raytx.storage.processes import this_process
+from raytx.wire.statuses import read_status
 from system.client.club import Member
 
 

@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from raytx.application.app import App, load_app
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import check_app, next_requests
 from raytx.deploy.supervisor.deployment import Supervision, new_record
-from raytx.orchestrator.application.app import App, load_app
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import stopped
+from raytx.storage.engines import place_at
+from raytx.storage.place import stopped
 from unit.actors.shop.shop_in_process import Shop
 
 SOURCE = Path(__file__).with_name("hostel.py").read_text()

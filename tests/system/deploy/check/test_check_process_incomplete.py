@@ -9,7 +9,7 @@ from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy, obstacles_of_loaded
 from raytx.deploy.code_copy import CodeCopier, entries_of
 from raytx.deploy.reloads.reload import check_reload
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from system.deploy.check.hostel_releases import APP, DEARER, Hostel
 from system.deploy.check.hostel_releases import hostel as hostel
 

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from raytx.admin.data.backup import back_up, copy_deployment
+from raytx.application.app import App, load_app
 from raytx.deploy.check import check_process, deploy_check
 from raytx.deploy.check.app_definitions import definitions_of, stored_definitions
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.check.deploy_check import check_app
 from raytx.deploy.code_copy import CodeCopier
 from raytx.deploy.supervisor.deployment import start_deployment
-from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.records import Decision, Ended, Parked, Resolved
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.storage.engines import place_at
+from raytx.wire.records import Decision, Ended, Parked, Resolved
 from release.reading import DIRECTORIES, unpack
 from release.stored_formats import APPS
 from system.deploy.check.hostel_releases import (

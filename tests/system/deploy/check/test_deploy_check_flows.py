@@ -8,24 +8,19 @@ from pathlib import Path
 
 import pytest
 
+from raytx.definitions.definition import encode_plain
 from raytx.deploy.check import deploy_check
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.check.deploy_check import check_app, unfinished_in
 from raytx.deploy.code_copy import CodeCopier
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.engines import place_at
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import (
-    AppendRequest,
-    AppendStatus,
-    EpochRecord,
-    TakeRequest,
-)
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION
-from raytx.orchestrator.wire.records import (
+from raytx.storage.engines import place_at
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendRequest, AppendStatus, EpochRecord, TakeRequest
+from raytx.wire.messages import SCHEMA_VERSION
+from raytx.wire.records import (
     Decided,
     Decision,
     Ended,
@@ -37,8 +32,8 @@ from raytx.orchestrator.wire.records import (
     Woken,
     encode,
 )
-from raytx.orchestrator.wire.sends import StartStep
-from raytx.orchestrator.wire.step_names import OWN_SERVICE
+from raytx.wire.sends import StartStep
+from raytx.wire.step_names import OWN_SERVICE
 from system.deploy.check.hostel_releases import (
     APP,
     DEARER,

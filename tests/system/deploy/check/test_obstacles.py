@@ -11,8 +11,8 @@ from raytx.deploy.check import check_process
 from raytx.deploy.check.check_process import Checker, release_of
 from raytx.deploy.check.obstacles import ending_soon
 from raytx.deploy.reloads.reload import check_reload
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.wire.records import Decided, Decision, Ended, Parked
 from system.deploy.check.hostel_releases import APP, DEARER, RENAMED, WITH_FEE, Hostel
 from system.deploy.check.hostel_releases import hostel as hostel
 
@@ -102,7 +102,7 @@ def test_the_fields_of_a_named_tuple_cannot_move_in_values_of_release_0_3(hostel
         kind = f"__import__('collections').namedtuple('Route', {names!r}, defaults=[0])"
         return "    guest: str\n", f"    guest: str\n    route: {kind} = (1, 2)\n"
 
-    monkeypatch.setattr("raytx.orchestrator.values.codec.layouts_of", lambda _: {})
+    monkeypatch.setattr("raytx.values.codec.layouts_of", lambda _: {})
     hostel.run("waits-1", edits=(with_fields("payer payee"),))
     assert "Route had the fields (payer, payee)" in hostel.refusal(with_fields("payee payer"))
     hostel.check(with_fields("payer payee fee"))

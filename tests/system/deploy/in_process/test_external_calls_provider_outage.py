@@ -6,7 +6,7 @@ from pydantic import BaseModel
 
 from polling import until
 from raytx import App, Call, Saga, Service, Settings, Step, connect
-from raytx.orchestrator.telemetry.metrics import total
+from raytx.telemetry.metrics import total
 from release.reading import raytx
 
 outage = threading.Event()

@@ -195,7 +195,7 @@ def test_a_fork_waits_for_the_running_handler_or_else_the_child_refuses(tmp_path
     program = """
 import threading
 from raytx import DefiniteError
-from raytx.orchestrator.storage.sqlite import forks
+from raytx.storage.sqlite import forks
 def fork_during_handler(room, release):
     began, may_end = threading.Event(), threading.Event()
     hooks["book"] = lambda: (hooks.clear(), began.set(), may_end.wait())

@@ -17,7 +17,7 @@ from raytx import App, DefiniteError, Flow, IndefiniteError, Operator, Settings,
 from raytx.admin.audit.auditor import audit
 from raytx.deploy.connection.attachment import attach
 from raytx.deploy.in_process import host
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from system.deploy.in_process import inn
 from system.deploy.in_process.inn import Stay, app, book, booked, run_script
 

@@ -18,9 +18,9 @@ from raytx.admin.audit.auditor import audit
 from raytx.deploy.in_process import actor_group
 from raytx.deploy.record import poll
 from raytx.orchestrator.core.coordinator import Coordinator
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sqlite.high_water_mark import HighWaterMark
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.storage.engines import place_at
+from raytx.storage.sqlite.high_water_mark import HighWaterMark
 from system.deploy.in_process.inn import app, book, booked, hooks
 
 

@@ -8,9 +8,9 @@ from raytx.actors.runtime.handlers.quarantine import MarkSlot
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.deploy.in_process.incarnation import _ProcessQuarantine
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.wire.ids import make_id
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.wire.ids import make_id
 
 GUILTY = Mark(make_id(1, 3, 1, 1), "label")
 HEALTHY = Mark(make_id(2, 3, 1, 2), "label")

@@ -16,9 +16,9 @@ from raytx.deploy.processes.output_relay import OutputRelay
 ACTOR = """
 import logging, sys
 from pathlib import Path
-from raytx.orchestrator.definitions.settings import LogLevel
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
-from raytx.orchestrator.telemetry.printed_output import keep_printed_output
+from raytx.definitions.settings import LogLevel
+from raytx.telemetry.event_log import configure_logging, log_event
+from raytx.telemetry.printed_output import keep_printed_output
 
 configure_logging(sys.argv[1], folder := Path(sys.argv[2]), LogLevel.INFO)
 keep_printed_output(sys.argv[1], folder / "logs")

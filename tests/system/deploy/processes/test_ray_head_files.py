@@ -12,7 +12,7 @@ from raytx.deploy.processes import ray_logs
 from raytx.deploy.processes.leftovers import processes_of_head
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.supervisor import __main__ as supervisor
-from raytx.orchestrator.telemetry import log_rotation
+from raytx.telemetry import log_rotation
 
 
 @pytest.fixture

@@ -161,7 +161,7 @@ JOINING = """
 import functools, sys
 from ray._private import services
 from raytx.deploy.processes import ray_head
-from raytx.orchestrator.errors import IndefiniteError
+from raytx.errors import IndefiniteError
 ray_head.PROBE_S_MAX = 2.0
 services.get_node_ip_address = lambda *_: "127.0.0.2"
 services.find_gcs_addresses = functools.cache(set)

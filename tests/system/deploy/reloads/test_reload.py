@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raytx.deploy.reloads.reload import reload_code
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError, IndefiniteError
+from raytx.storage.data_directory import DataDirectory
 from system.deploy.small_deployment import SmallDeployment
 
 

@@ -5,13 +5,13 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import App
+from raytx.definitions.settings import Settings
 from raytx.deploy.launch import Supervision, new_record
 from raytx.deploy.processes.leftovers import clean_up
 from raytx.deploy.start_stop import bring_down
 from raytx.deploy.supervisor.deployment import HostedDeployment, ServingDeployment, start_deployment
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
+from raytx.storage.data_directory import DataDirectory
 
 
 def test_a_switch_is_withdrawn_once_the_disk_has_room_again(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ import pytest
 
 from polling import WAIT_S, until
 from raytx import connect
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from signals import send_signal
 from system.deploy.supervisor.one_process_rig import raytx
 

@@ -17,7 +17,7 @@ from polling import WAIT_S, until
 from raytx import connect
 from raytx.deploy.start_stop import bring_down
 from raytx.loadgen.chaos.ray_cluster import free_port
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from signals import send_signal
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from raytx import App, Flow, SerializableService, State, Tx
-from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from raytx.storage.postgres.place import PostgresPlace
 
 FORKS = multiprocessing.get_context("fork")
 

@@ -12,19 +12,14 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raytx.app_code.import_path import import_path
+from raytx.application.app import load_app
+from raytx.definitions.settings import PROTOCOL_VERSION
 from raytx.deploy.launch import Supervision
-from raytx.orchestrator.app_code.import_path import import_path
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import (
-    DIRECTORY_SCHEMA,
-    DeploymentRecord,
-    starting_again,
-    stopped,
-)
-from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, starting_again, stopped
+from raytx.storage.processes import this_process
+from raytx.storage.sqlite.schema import create_log
 
 
 class Deployment:

@@ -17,12 +17,12 @@ import pytest
 from chaos.modes.network import Drop, Network
 from child_processes import ChildProcess
 from polling import WAIT_S, until
+from raytx.errors import DefiniteError
 from raytx.loadgen.chaos.fault_plan import FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
 from raytx.loadgen.chaos.recovery_times import await_recoveries
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.processes import identify, is_alive, wait_for_exit
+from raytx.storage.processes import identify, is_alive, wait_for_exit
 
 HOLD = "import sys, time; f = open(sys.argv[1], 'a'); print('up', flush=True); time.sleep(600)"
 SYNC = (

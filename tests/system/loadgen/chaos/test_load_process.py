@@ -1,11 +1,11 @@
 """The load driver of a chaos run, on a deployment in this process."""
 
 from raytx import connect
+from raytx.errors import unreachable_error
 from raytx.loadgen.chaos.chaos_workload import LoadOptions
 from raytx.loadgen.chaos.load_process import LoadWorker, Progress
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.workloads.apps import APPEND, example_app
-from raytx.orchestrator.errors import unreachable_error
 
 
 def test_the_healed_deployment_is_read_if_faults_prevented_every_snapshot(tmp_path, monkeypatch):

@@ -11,15 +11,15 @@ from contextlib import closing, contextmanager
 import pytest
 
 from child_processes import ChildProcess
+from raytx.errors import DefiniteError
 from raytx.loadgen.chaos.fault_plan import LOSS_KINDS, SERVER_KINDS, TOTAL, FaultKind, make_plan
 from raytx.loadgen.chaos.faults import choose_fault, possible_kinds
 from raytx.loadgen.chaos.lost_writes import PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.options import ChaosOptions
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.processes import identify
-from raytx.orchestrator.storage.tables import ServiceChanges
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.engines import place_at
+from raytx.storage.processes import identify
+from raytx.storage.tables import ServiceChanges
 from raytx.testing.disk.sync_shim import SyncShim, can_build
 from raytx.testing.postgres_server import PostgresServer
 
@@ -29,8 +29,8 @@ pytestmark = pytest.mark.skipif(not can_build(), reason="no C compiler is instal
 # write-ahead log is short, so it restarts from its beginning several times before those.
 OWNER = """
 import sys
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.tables import ServiceChanges
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.tables import ServiceChanges
 
 tables = DataDirectory(sys.argv[1]).open_service("stock", "run")
 tables.database.files.wal_pages = 4

@@ -11,6 +11,7 @@ import pytest
 
 from polling import WAIT_S
 from raytx.client.handle import Outcome, OutcomeKind
+from raytx.errors import DefiniteError, IndefiniteError, OverloadedError
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.workloads.baskets import Basket, Line
@@ -22,7 +23,6 @@ from raytx.loadgen.workloads.workload import (
     SeedDataFeed,
     ShopWorkload,
 )
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError
 from unit.loadgen.immediate_client import COMMITTED, ImmediateClient
 
 SHORT = Outcome("t", "k", OutcomeKind.ABORTED, code="OUT_OF_STOCK")

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from raytx.loadgen.clients.cpu_usage import Meter
-from raytx.orchestrator.wire.statuses import read_status
+from raytx.wire.statuses import read_status
 
 BUSY = """
 import sys, time

@@ -9,12 +9,12 @@ from itertools import pairwise
 import pytest
 
 from raytx.client.handle import Handle, Outcome, OutcomeKind
+from raytx.errors import DefiniteError, IndefiniteError, OverloadedError
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.baskets import Basket, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, ShopWorkload
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError
 
 COMMITTED = Outcome("t", "k", OutcomeKind.COMMITTED)
 # The relative precision of a histogram.

@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from raytx import Event, State, StepFailed, Tx
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.testing import Rule, Simulator, Workload, check_app, check_service, given, sweep
 from raytx.testing.contract import flows
 from raytx.testing.contract.events import bodies_of

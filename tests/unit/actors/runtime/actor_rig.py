@@ -10,18 +10,18 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.service import Call, Refused, Service, State
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import RedoReply
-from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
-from raytx.orchestrator.wire.records import encode
+from raytx.application.app import App
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import make_settings
+from raytx.errors import ErrorCode, IndefiniteError
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.engines import place_at
+from raytx.storage.sqlite.schema import create_store
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import RedoReply
+from raytx.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
+from raytx.wire.records import encode
 
 P = Kind.PREPARE
 C = Kind.COMMIT

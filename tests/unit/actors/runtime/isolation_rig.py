@@ -10,14 +10,14 @@ import pytest
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.wire.log_messages import RedoReply
-from raytx.orchestrator.wire.messages import (
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.definitions.settings import make_settings
+from raytx.errors import ErrorCode, IndefiniteError
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.wire.log_messages import RedoReply
+from raytx.wire.messages import (
     CommandBatch,
     Position,
     QueryBatch,
@@ -25,7 +25,7 @@ from raytx.orchestrator.wire.messages import (
     QueryRequest,
     ReplyBatch,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.wire.records import encode
 from unit.actors.scripted_services import NOW_MS, brief
 
 

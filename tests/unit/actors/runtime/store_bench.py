@@ -4,11 +4,11 @@ import pytest
 
 from raytx.actors.runtime.steps.ledger import prepared
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.definitions.definition import encode_plain
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind
 
 
 def txn(number):

@@ -8,16 +8,16 @@ from raytx import App, InvariantViolation
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.rpc.transport import RemoteOwners
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.values.codec import decode_plain
-from raytx.orchestrator.wire.ids import began_ms_of, make_id
-from raytx.orchestrator.wire.log_messages import RedoReply, RedoRequest
-from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind
-from raytx.orchestrator.wire.records import encode
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.settings import make_settings
+from raytx.rpc.transport import RemoteOwners
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.schema import create_store
+from raytx.values.codec import decode_plain
+from raytx.wire.ids import began_ms_of, make_id
+from raytx.wire.log_messages import RedoReply, RedoRequest
+from raytx.wire.messages import Command, CommandBatch, Kind
+from raytx.wire.records import encode
 from unit.orchestrator.core.chain_bench import ChainBench, Left
 
 

@@ -10,8 +10,8 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.trace_context import span_id_of
+from raytx.wire.messages import Kind, Status
+from raytx.wire.trace_context import span_id_of
 from unit.actors.runtime.actor_rig import message, purse, rig_of, txn
 
 # Re-export the fixture.

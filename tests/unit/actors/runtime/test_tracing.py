@@ -15,10 +15,10 @@ from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.tracing import ServiceSpans, open_service_spans
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.actors.shop import app
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.telemetry.tracer import Tracer, check_tracing, current_traceparent
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.wire.trace_context import span_id_of
+from raytx.errors import DefiniteError
+from raytx.telemetry.tracer import Tracer, check_tracing, current_traceparent
+from raytx.wire.messages import Command, Kind, Reply, Status
+from raytx.wire.trace_context import span_id_of
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 PLACE = f"00-{TRACE}-{span_id_of('t', 's')}-01"

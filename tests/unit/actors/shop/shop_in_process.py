@@ -11,15 +11,15 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Command, OutcomeMessage, SubmitRequest
+from raytx.storage.engines import place_at
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import SCHEMA_VERSION, Command, OutcomeMessage, SubmitRequest
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raytx.orchestrator.application.app import App
+    from raytx.application.app import App
 
 START_MS = 1_700_000_000_000
 RETENTION_MS = 7 * 24 * 3_600_000

@@ -6,10 +6,10 @@ import pytest
 from pydantic import BaseModel, StrictInt
 
 from raytx.actors.shop import app, place_order
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError
+from raytx.application.app import App
+from raytx.definitions.definition import Step
+from raytx.definitions.saga import Saga
+from raytx.errors import DefiniteError
 
 
 class Input(BaseModel):

@@ -11,11 +11,11 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.definitions.definition import encode_plain
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Status
 
 
 class Take(BaseModel):

@@ -3,7 +3,7 @@
 import pytest
 
 from raytx.actors.shop.notification import Notification, Outbox, Sent
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.testing.benches import ServiceBench
 
 

@@ -5,7 +5,7 @@ import pytest
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
 from raytx.actors.shop.payment import Authorized, Balance, Payment
-from raytx.orchestrator.errors import DefiniteError
+from raytx.errors import DefiniteError
 from raytx.testing.benches import ServiceBench
 
 CARD = "0" * 32

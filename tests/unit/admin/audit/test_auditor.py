@@ -8,9 +8,9 @@ import pytest
 
 from raytx.admin.audit.auditor import LISTED_MAX, audit, audit_snapshots
 from raytx.admin.audit.rules import Check, states_between
-from raytx.orchestrator.application.participant import LedgerRow
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.application.participant import LedgerRow
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.wire.records import TransactionState
 from unit.admin.fake_stores import APP, BEGAN_MS, FakeLog, History, found, id_of
 
 

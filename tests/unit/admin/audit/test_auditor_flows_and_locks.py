@@ -10,10 +10,10 @@ from pydantic import BaseModel
 
 from raytx import App, Flow, Saga, SerializableService, Service, Step, Tx
 from raytx.admin.audit.auditor import STALE_LOCK_MS_MAX, AuditReport, audit_snapshots
+from raytx.application.participant import LedgerRow, LockedStep
 from raytx.cli.audit import audit_text
-from raytx.orchestrator.application.participant import LedgerRow, LockedStep
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import (
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import (
     Begun,
     Decided,
     Decision,

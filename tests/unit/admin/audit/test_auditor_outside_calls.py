@@ -7,9 +7,9 @@ from pydantic import BaseModel
 
 from raytx.admin.audit.rules import Check, ExpectedRows, Found, judge, judge_unknown
 from raytx.admin.timeline.history import _row_events
-from raytx.orchestrator.application.participant import LedgerRow, StepState
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.application.participant import LedgerRow, StepState
+from raytx.definitions.definition import Step
+from raytx.wire.records import TransactionState
 
 
 class Input(BaseModel):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.wire.records import Decision, Resolved
+from raytx.wire.records import Decision, Resolved
 from unit.admin.fake_stores import BEGAN_MS, FakeLog, History, id_of
 
 

@@ -10,12 +10,12 @@ from raytx.admin.health.abort_jumps import SHOWN_MS, abort_jumps
 from raytx.admin.health.diagnosis import advise, is_healthy
 from raytx.admin.health.observation import FailingFlow, Observed
 from raytx.deploy.record import following
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import Definitions, DeployedRelease
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Decided, Decision, Ended
-from raytx.orchestrator.wire.subflows import PARENT_LABEL
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import Definitions, DeployedRelease
+from raytx.wire.ids import make_id
+from raytx.wire.records import Decided, Decision, Ended
+from raytx.wire.subflows import PARENT_LABEL
 from unit.console.site import BEGAN_MS, begun, write_log
 
 HOUR_MS = 3_600_000

@@ -12,10 +12,10 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLo
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
 from raytx.admin.health.abort_kinds import abort_kind
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import BreakerPolicy
+from raytx.rpc.http_connections import HttpAnswer, UnknownEffectError
+from raytx.wire.messages import Command, Kind
 
 LAST = "step 'pay' failed at cards, attempts: 5; last: E_SERVICE_ERROR: "
 

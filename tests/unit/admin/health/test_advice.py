@@ -11,9 +11,9 @@ from raytx.admin.health.advice import incidents, warning
 from raytx.admin.health.diagnosis import advise, apply_rules
 from raytx.admin.health.observation import FailingFlow
 from raytx.cli.status import advice_text
-from raytx.orchestrator.retry import PROVIDER_IS_DOWN
-from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.transaction_log.queries import Backlog, TransactionSummary
+from raytx.retry import PROVIDER_IS_DOWN
+from raytx.storage.place import DeployedRelease
 from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WELL, actor, shard
 
 

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from raytx.admin.health.bottleneck import GENERATOR, find_bottleneck
 from raytx.deploy.record import unreachable
-from raytx.orchestrator.telemetry.cpu_time import cpu_between, cpu_reading
-from raytx.orchestrator.wire.statuses import ActorStatus, read_status
+from raytx.telemetry.cpu_time import cpu_between, cpu_reading
+from raytx.wire.statuses import ActorStatus, read_status
 
 DATABASES = ("service-books", "service-orders")
 ACTORS = ("log", "shard-0", "service-stock", *DATABASES, "service-orders-worker-0")

@@ -20,13 +20,13 @@ from raytx.admin.health.observation import (
     unauthenticated_address,
 )
 from raytx.deploy.record import RunMode
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import PROVIDER_IS_DOWN, PROVIDER_REPLAYS
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import DeployedRelease, DeploymentRecord, Loss
-from raytx.orchestrator.storage.processes import this_process
+from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log.queries import Backlog, TransactionSummary
-from raytx.orchestrator.wire.log_messages import Pause, Pin
+from raytx.retry import PROVIDER_IS_DOWN, PROVIDER_REPLAYS
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.place import DeployedRelease, DeploymentRecord, Loss
+from raytx.storage.processes import this_process
+from raytx.wire.log_messages import Pause, Pin
 from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WELL, actor, shard
 
 HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}

@@ -3,7 +3,7 @@
 import pytest
 
 from raytx.admin.health.observation import FailingFlow, failing_flows
-from raytx.orchestrator.wire.statuses import ActorStatus, read_status
+from raytx.wire.statuses import ActorStatus, read_status
 
 NOW_MS = 10_000_000
 

@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from raytx.admin.timeline.applied_rules import EXPLANATIONS
 from raytx.admin.timeline.history import timeline, with_live_state
+from raytx.application.app import App
 from raytx.console.security import Access
-from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.policy.verdicts import RuleName
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.wire.statuses import read_status
+from raytx.storage.data_directory import DataDirectory
+from raytx.wire.statuses import read_status
 from unit.console.site import BEGAN_MS, ConsoleSite, begun, transaction_id, write_log
 
 ORDER = transaction_id(0)

@@ -9,7 +9,7 @@ from raytx.admin.number_text import format_duration
 from raytx.admin.timeline.chart import Scale, Span, TrackPhase, tracks
 from raytx.admin.timeline.history import Timeline, TimelineEvent
 from raytx.admin.timeline.steps import StepView
-from raytx.orchestrator.wire.records import Parked
+from raytx.wire.records import Parked
 from unit.admin.timeline_chart_fixtures import BEGAN, HOLD, SHIP, drawn, view
 
 TELL = StepView(

@@ -12,21 +12,16 @@ from pydantic import BaseModel
 from rich.console import Console
 
 from raytx.admin.timeline.history import Timeline, join_timeline
+from raytx.application.app import App
+from raytx.application.participant import LedgerReader, LedgerRow, ServiceAudit, StepState
 from raytx.cli.show import render
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import (
-    LedgerReader,
-    LedgerRow,
-    ServiceAudit,
-    StepState,
-)
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.definitions.definition import Step
+from raytx.definitions.saga import Saga
+from raytx.definitions.service_kind import ServiceKind
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
+from raytx.wire.ids import make_id
+from raytx.wire.records import (
     Begun,
     Decided,
     Decision,

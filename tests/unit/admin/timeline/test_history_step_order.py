@@ -1,7 +1,7 @@
 """The order in which a timeline lists a flow's steps."""
 
 from raytx.admin.timeline.steps import StepView, _in_flow_order
-from raytx.orchestrator.wire.records import FlowRecords
+from raytx.wire.records import FlowRecords
 
 
 def test_a_locking_step_follows_a_stage_that_voted_in_the_same_millisecond() -> None:

@@ -4,12 +4,12 @@ import pytest
 from pydantic import BaseModel, Field, create_model
 
 from raytx import App, Event, Flow
+from raytx.application.input_shape import shape_of
 from raytx.deploy.check.required_fields import (
     caller_schemas,
     recorded_schemas,
     required_field_warnings,
 )
-from raytx.orchestrator.application.input_shape import shape_of
 
 Line = create_model("Line", sku=(str, ...))
 TaxedLine = create_model("Line", sku=(str, ...), tax=(int, ...))

@@ -7,8 +7,8 @@ import pytest
 
 from raytx.cli import output
 from raytx.deploy.processes.ray_head import warnings_of
-from raytx.orchestrator.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, stopped
-from raytx.orchestrator.storage.processes import this_process
+from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, stopped
+from raytx.storage.processes import this_process
 
 
 @pytest.mark.parametrize(

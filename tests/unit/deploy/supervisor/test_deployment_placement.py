@@ -10,14 +10,14 @@ import pytest
 import ray
 
 from raytx.actors.shop import app as shop
+from raytx.definitions.settings import Settings
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.processes.ray_head import Head
 from raytx.deploy.record import actor_names
 from raytx.deploy.supervisor import deployment
 from raytx.deploy.supervisor.launcher import Launcher
-from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.shard.actor import Shard
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 
 JOINED = Head("10.0.0.7:6379", own=False)
 

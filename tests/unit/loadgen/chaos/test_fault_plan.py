@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from raytx.errors import DefiniteError
 from raytx.loadgen.chaos.fault_plan import (
     DATABASE_KINDS,
     DEPLOYS,
@@ -20,7 +21,6 @@ from raytx.loadgen.chaos.fault_plan import (
     make_plan,
     parse_kinds,
 )
-from raytx.orchestrator.errors import DefiniteError
 
 ACTORS = ["log", "inventory", "payment", "shipping", "notification", "shard-0", "shard-1"]
 

@@ -13,6 +13,8 @@ from chaos.modes.command import ModeOptions
 from chaos.modes.lost_nodes import Partitions, Zombies
 from raytx.cli.main import cli
 from raytx.client.handle import Outcome, OutcomeKind
+from raytx.definitions.settings import Transport
+from raytx.errors import DefiniteError
 from raytx.loadgen.chaos.chaos_workload import (
     OPENING_ORDERS,
     PROBES,
@@ -33,9 +35,7 @@ from raytx.loadgen.chaos.recovery_times import RecoveryTimer
 from raytx.loadgen.clients.history import Answer as Heard
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.definitions.settings import Transport
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.wire.ids import partition_of_key
 
 LOAD = LoadOptions(data="", histories="", run="run", seed=3, orders=50, lines="1-2", concurrency=1)
 

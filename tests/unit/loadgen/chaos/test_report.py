@@ -7,15 +7,15 @@ from dataclasses import replace
 import pytest
 
 from raytx.actors.shop import with_providers
+from raytx.application.app import load_app
+from raytx.errors import DefiniteError
 from raytx.loadgen.chaos.campaign import terminal_s_max
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.faults import PlannedFaults, possible_kinds
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Kill, RecoveryTimer
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults, spread
-from raytx.orchestrator.application.app import load_app
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.wire.ids import partition_of_key
 
 
 class Checking:

@@ -11,15 +11,15 @@ import msgspec
 
 from raytx.loadgen.checker.stores import Stores, open_stores
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.records import Decided, Ended
+from raytx.wire.records import Decided, Ended
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from raytx.orchestrator.application.app import App
-    from raytx.orchestrator.application.participant import LedgerRow
-    from raytx.orchestrator.wire.records import Record
+    from raytx.application.app import App
+    from raytx.application.participant import LedgerRow
+    from raytx.wire.records import Record
 
 
 @dataclass

@@ -11,14 +11,14 @@ import pytest
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import AuditReport
 from raytx.admin.audit.rules import Check, Violation
+from raytx.definitions.settings import FaultSettings
 from raytx.loadgen.checker.check import Limits, add_audit, check, count_lost, delays_ms
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import read_log
 from raytx.loadgen.clients.history import History, Note
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import Ended
+from raytx.wire.messages import Kind
+from raytx.wire.records import Ended
 from unit.actors.shop.shop_in_process import Shop, order
 from unit.loadgen.checker.good_run import good_run, operation_of
 

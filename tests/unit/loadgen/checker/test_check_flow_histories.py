@@ -11,16 +11,8 @@ from raytx.loadgen.checker.report import Invariant
 from raytx.loadgen.clients.history import ClientCall, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    FlowEnd,
-    LoggedStep,
-    Signalled,
-    Staged,
-    Woken,
-)
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import Begun, Decided, FlowEnd, LoggedStep, Signalled, Staged, Woken
 from unit.loadgen.checker.good_run import good_run
 
 KEY = "k-0"

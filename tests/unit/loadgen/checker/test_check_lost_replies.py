@@ -2,9 +2,9 @@
 
 import pytest
 
+from raytx.definitions.settings import FaultSettings
 from raytx.loadgen.checker.check import count_lost
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 
 # In a chaos run with these settings, this transaction lost the reply to its payment's commit.
 UNLUCKY = "01a2bfc4177c220000000100000000da"

@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from raytx.definitions.service_kind import ServiceKind
 from raytx.loadgen.checker.decisions import DecisionCheck
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.checker.stores import FlowFacts, Logged, Transactions
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Decision
+from raytx.wire.ids import make_id
+from raytx.wire.records import Decision
 
 TXN = make_id(100, 1, 1, 1)
 

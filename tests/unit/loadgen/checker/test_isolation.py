@@ -20,7 +20,7 @@ from raytx.loadgen.clients.snapshot_reader import (
     SETTLED,
     View,
 )
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.storage.data_directory import DataDirectory
 from unit.actors.shop.shop_in_process import Shop, order
 from unit.loadgen.checker.good_run import give_back
 from unit.loadgen.checker.stores_in_memory import MemoryLedger, in_memory

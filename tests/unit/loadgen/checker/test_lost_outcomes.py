@@ -7,7 +7,7 @@ import pytest
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import ClientCall, History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.storage.place import Loss
+from raytx.storage.place import Loss
 
 RIGHT = Loss(at_ms=300, kept_ms=120, turns=9, decisions=2, is_counted=True)
 ENDED_MS = {"missing before": 50, "kept": 110, "gone": 150, "decided again": 160, "waited": 400}

@@ -10,7 +10,7 @@ from raytx.checkers.serial_replay import QueryAnswer
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.serializability import check_lists
 from raytx.loadgen.clients.history import HistoryWriter, SnapshotRead, read_history
-from raytx.orchestrator.wire.records import Decided
+from raytx.wire.records import Decided
 from unit.loadgen.checker.good_run import good_run
 
 APPEND = {"operations": [{"round": 0, "service": "left", "key": "x", "value": 1}]}

@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from raytx.cli.load import parse_arrivals
+from raytx.errors import DefiniteError
 from raytx.loadgen.clients.arrivals import NS, Arrivals, read_arrivals
-from raytx.orchestrator.errors import DefiniteError
 
 
 def trace(tmp_path, text, name="arrivals.csv"):

@@ -7,9 +7,9 @@ from threading import Thread
 import pytest
 
 from raytx.client.handle import Outcome, OutcomeKind
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 
 
 class Done:

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from raytx.client.handle import Handle, Outcome, OutcomeKind
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.workloads.workload import Answer, Work
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
 
 
 class ScriptedClient:

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from raytx.errors import DefiniteError, ErrorCode
 from raytx.loadgen.clients.history import HistoryWriter, read_history
 from raytx.loadgen.clients.snapshot_reader import HELD, SnapshotWatcher
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.engines import place_at
+from raytx.storage.engines import place_at
 from unit.waiting import WAIT_S
 
 ROW = SimpleNamespace(

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from raytx.errors import DefiniteError
 from raytx.loadgen.workloads.baskets import Line, demand_of
 from raytx.loadgen.workloads.online_retail_csv import Skipped, read_trace
-from raytx.orchestrator.errors import DefiniteError
 
 HEADER = "InvoiceNo,StockCode,Description,Quantity,InvoiceDate,UnitPrice,CustomerID,Country"
 GOOD = "536365,85123A,WHITE HOLDER,6,2010-12-01 08:26:00,2.55,17850,United Kingdom"

@@ -5,6 +5,7 @@ from decimal import Decimal
 import pytest
 
 from raytx.actors.shop import app
+from raytx.errors import DefiniteError
 from raytx.loadgen.workloads.baskets import Basket, Baskets, Line
 from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.loadgen.workloads.workload import (
@@ -17,7 +18,6 @@ from raytx.loadgen.workloads.workload import (
     ShopWorkload,
     new_run,
 )
-from raytx.orchestrator.errors import DefiniteError
 
 MUG = Line("22423", 4, 1_275)
 TRAY = Line("23407", 2, 995)

@@ -6,14 +6,14 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Command, Reply, Status, SubmitRequest
-from raytx.orchestrator.wire.records import Decided
+from raytx.retry import RetryPolicy
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Command, Reply, Status, SubmitRequest
+from raytx.wire.records import Decided
 
 OPEN_MAX = 40
 # How many steps may wait for the calls of one operation

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pydantic import BaseModel, StrictInt
 
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.wire.messages import SubmitRequest
+from raytx.wire.messages import SubmitRequest
 
 WAITER = ReplyTo("client", 1)
 

@@ -16,28 +16,16 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service
+from raytx.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
-from raytx.orchestrator.wire.log_messages import (
-    AppendRequest,
-    EpochRecord,
-    RedoRequest,
-    TakeRequest,
-)
-from raytx.orchestrator.wire.messages import (
-    ActKind,
-    ActRequest,
-    Command,
-    OutcomeStatus,
-    Reply,
-    SubmitRequest,
-)
-from raytx.orchestrator.wire.records import Decided
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.log_tables import MemoryLogTables
+from raytx.wire.ids import PARTITIONS, partition_of
+from raytx.wire.log_messages import AppendRequest, EpochRecord, RedoRequest, TakeRequest
+from raytx.wire.messages import ActKind, ActRequest, Command, OutcomeStatus, Reply, SubmitRequest
+from raytx.wire.records import Decided
 from unit.actors.scripted_services import NOW_MS, Script, Seen, Vault
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.wire.messages import Status
+from raytx.wire.messages import Status
 from unit.orchestrator.core.failing_services import PER_TURN, TURN_MS, Deployment
 
 OFFERED = PER_TURN * 1_000 // TURN_MS

@@ -6,21 +6,14 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Command, OutcomeMessage, Reply, Status, SubmitRequest
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    Record,
-    StoredTransaction,
-    TransactionState,
-)
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Command, OutcomeMessage, Reply, Status, SubmitRequest
+from raytx.wire.records import Begun, Decided, Decision, Record, StoredTransaction, TransactionState
 
 CALLER = ReplyTo("client", 1)
 NOW_MS = 1_000

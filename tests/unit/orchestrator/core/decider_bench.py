@@ -4,9 +4,9 @@ import msgspec
 from psycopg import Connection
 
 from raytx import DatabaseService
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import Decided
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.messages import Kind, Status
+from raytx.wire.records import Decided
+from raytx.wire.step_names import StepKind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of, stock, take
 
 

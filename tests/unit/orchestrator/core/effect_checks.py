@@ -7,9 +7,9 @@ import re
 import msgspec
 
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.telemetry.event_log import EVENTS
-from raytx.orchestrator.wire.messages import OutcomeStatus
-from raytx.orchestrator.wire.records import Decided, Parked
+from raytx.telemetry.event_log import EVENTS
+from raytx.wire.messages import OutcomeStatus
+from raytx.wire.records import Decided, Parked
 
 # The fields that an operator needs in order to act on each event.
 EVENT_FIELDS = {

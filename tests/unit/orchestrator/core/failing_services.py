@@ -6,13 +6,13 @@ from collections import Counter
 
 from pydantic import BaseModel
 
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
+from raytx.definitions.settings import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.definitions.settings import SERVICE_LIMITS, ServiceLimitsPolicy
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import (
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import (
     Command,
     Kind,
     OutcomeMessage,
@@ -21,7 +21,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import Decided
+from raytx.wire.records import Decided
 
 TURN_MS = 20
 # This gives 50 submits per second.

@@ -1,8 +1,8 @@
 """Makes the log of a `FlowBench` believe that it has been restored from a backup."""
 
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.log_tables import MemoryLogTables
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.wire.messages import ActKind, ActRequest
+from raytx.wire.messages import ActKind, ActRequest
 from unit.orchestrator.core.coordinator_bench import NOW_MS, CoreBench
 
 OPERATOR = ReplyTo("operator", 9)

@@ -4,22 +4,15 @@ from __future__ import annotations
 
 from pydantic import BaseModel
 
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.recovery.recovery import INTERVAL_MS
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    StoredTransaction,
-    TransactionState,
-)
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Command, Kind, Reply, Status
+from raytx.wire.records import Begun, Decided, Decision, Ended, StoredTransaction, TransactionState
 
 NOW_MS = 1_000_000
 DURATION_MS = 30_000

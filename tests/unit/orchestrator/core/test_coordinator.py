@@ -7,13 +7,13 @@ from itertools import pairwise
 import msgspec
 import pytest
 
+from raytx.definitions.definition import Step, encode_plain
+from raytx.errors import InvariantViolation
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.state.states import TRANSITIONS, StateEvent
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.ids import (
+from raytx.retry import RetryPolicy
+from raytx.wire.ids import (
     began_ms_of,
     epoch_of,
     fingerprint_of,
@@ -22,16 +22,9 @@ from raytx.orchestrator.wire.ids import (
     partition_of,
     partition_of_key,
 )
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Kind, OutcomeStatus, Reply, Status, SubmitRequest
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    Parked,
-    StoredTransaction,
-    TransactionState,
-)
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Kind, OutcomeStatus, Reply, Status, SubmitRequest
+from raytx.wire.records import Begun, Decided, Decision, Parked, StoredTransaction, TransactionState
 from unit.orchestrator.core.bare_coordinator import WAITER, core_of, saga, submit
 from unit.orchestrator.core.coordinator_bench import opened
 

@@ -6,14 +6,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from raytx.limits import REQUEST_BYTES_MAX
 from raytx.orchestrator.core.load import admission
 from raytx.orchestrator.core.recovery import operator_actions, recovery
 from raytx.orchestrator.core.recovery.operator_actions import check_act
 from raytx.orchestrator.core.recovery.recovery import ACTIVE_MS, INTERVAL_MS, RecoveryQueue
 from raytx.orchestrator.core.state.not_yet import RECORD_AFTER_MS, RECORD_EVERY_MS
-from raytx.orchestrator.limits import REQUEST_BYTES_MAX
-from raytx.orchestrator.wire.messages import Status
-from raytx.orchestrator.wire.records import Parked
+from raytx.wire.messages import Status
+from raytx.wire.records import Parked
 from unit.orchestrator.core.coordinator_bench import CoreBench, commands, saga, step
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from raytx.definitions.definition import encode_plain
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import OutcomeStatus, SubmitRequest
 from unit.orchestrator.core.bare_coordinator import core_of, submit
 
 FULL = AppendResult(AppendStatus.FULL)

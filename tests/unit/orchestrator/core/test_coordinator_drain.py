@@ -7,10 +7,10 @@ import pickle
 import msgspec
 
 from raytx.client.handle import from_message
+from raytx.definitions.definition import encode_plain
+from raytx.errors import RefusedForNowError
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import RefusedForNowError
-from raytx.orchestrator.wire.messages import (
+from raytx.wire.messages import (
     Kind,
     OutcomeMessage,
     OutcomeStatus,
@@ -18,7 +18,7 @@ from raytx.orchestrator.wire.messages import (
     SubflowCall,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import Decision
+from raytx.wire.records import Decision
 from unit.orchestrator.core.coordinator_bench import (
     CoreBench,
     answers,

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raytx.definitions.definition import check_key, encode_plain, newest
+from raytx.definitions.saga import Saga
+from raytx.definitions.settings import SERVICE_LIMITS
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.effects import (
     Effects,
@@ -19,21 +23,11 @@ from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.timers import BUCKET_MS, Timers
-from raytx.orchestrator.definitions.definition import check_key, encode_plain, newest
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.definitions.settings import SERVICE_LIMITS
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import RetryBudget, RetryPolicy
-from raytx.orchestrator.wire.ids import (
-    epoch_of,
-    fingerprint_of,
-    make_id,
-    partition_of,
-    partition_of_key,
-)
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Inquiry, Kind, OutcomeStatus, Status
-from raytx.orchestrator.wire.records import (
+from raytx.retry import RetryBudget, RetryPolicy
+from raytx.wire.ids import epoch_of, fingerprint_of, make_id, partition_of, partition_of_key
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Inquiry, Kind, OutcomeStatus, Status
+from raytx.wire.records import (
     Begun,
     CancelledKey,
     Decided,

@@ -6,23 +6,16 @@ import pytest
 from msgspec.structs import astuple
 
 from raytx import RetryPolicy
+from raytx.definitions.definition import DEADLINE_MS_MAX
+from raytx.histogram import Histogram
+from raytx.limits import LOCK_MS_MAX
 from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts
 from raytx.orchestrator.core.effects import Effects, LogEvent
 from raytx.orchestrator.core.state.views import TRIES_MIN
-from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.wire.log_messages import Pause, Pauses
-from raytx.orchestrator.wire.messages import (
-    ActKind,
-    ActRequest,
-    LockWait,
-    OutcomeMessage,
-    OutcomeStatus,
-    Status,
-)
-from raytx.orchestrator.wire.records import Ended
-from raytx.orchestrator.wire.statuses import BreakerReport, FailingStep
+from raytx.wire.log_messages import Pause, Pauses
+from raytx.wire.messages import ActKind, ActRequest, LockWait, OutcomeMessage, OutcomeStatus, Status
+from raytx.wire.records import Ended
+from raytx.wire.statuses import BreakerReport, FailingStep
 from unit.orchestrator.core.chain_bench import ChainBench
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,

@@ -17,13 +17,13 @@ from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
 from raytx.admin.timeline.steps import shown_value
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.values.redaction import REDACTED, redact
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.definitions.saga import Saga
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.values.redaction import REDACTED, redact
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Status
 from unit.orchestrator.core.coordinator_bench import CoreBench, commands, step
 
 CANARY = "correct horse battery staple"

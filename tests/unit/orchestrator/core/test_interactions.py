@@ -11,9 +11,9 @@ import pytest
 from psycopg import Connection
 
 from raytx import Call, DatabaseService, Refused, Service
-from raytx.orchestrator.wire.messages import NO_FIELDS, Kind, Status
-from raytx.orchestrator.wire.records import Decided, Staged
-from raytx.orchestrator.wire.step_names import StepKind
+from raytx.wire.messages import NO_FIELDS, Kind, Status
+from raytx.wire.records import Decided, Staged
+from raytx.wire.step_names import StepKind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of
 
 FOLDER = Path(__file__).with_name("interactions")

@@ -10,13 +10,13 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.shard.waiting_submits import WaitingSubmits
-from raytx.orchestrator.telemetry.tracer import Tracer
-from raytx.orchestrator.wire.messages import ClientBatch, OutcomeBatch
-from raytx.orchestrator.wire.records import encode
+from raytx.rpc.batching import BatchingServer
+from raytx.telemetry.tracer import Tracer
+from raytx.wire.messages import ClientBatch, OutcomeBatch
+from raytx.wire.records import encode
 from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, take
 
 

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from raytx.orchestrator.errors import IndefiniteError
+from raytx.errors import IndefiniteError
 from raytx.orchestrator.shard import log_append
 from raytx.orchestrator.shard.log_append import Appender
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import (
-    AppendReply,
-    AppendRequest,
-    AppendResult,
-    AppendStatus,
-)
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendReply, AppendRequest, AppendResult, AppendStatus
+from raytx.wire.records import Begun, Decided, Decision, Ended
 from unit.waiting import async_until, in_virtual_time
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+from raytx.errors import IndefiniteError
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.shard.log_load import Loader
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Begun, StoredTransaction, TransactionState
+from raytx.wire.ids import make_id
+from raytx.wire.records import Begun, StoredTransaction, TransactionState
 from unit.waiting import async_until, in_virtual_time
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
+from raytx.histogram import Histogram
 from raytx.orchestrator.core.counters import OTHER
 from raytx.orchestrator.core.effects import Effects, LogEvent
-from raytx.orchestrator.histogram import Histogram
-from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.shard.metrics import SERIES_MAX, ShardMeter
-from raytx.orchestrator.telemetry.metrics import series, total
-from raytx.orchestrator.wire.messages import Status
-from raytx.orchestrator.wire.records import Decision
+from raytx.retry import RetryPolicy
+from raytx.telemetry.metrics import series, total
+from raytx.wire.messages import Status
+from raytx.wire.records import Decision
 from unit.orchestrator.core.coordinator_bench import (
     CoreBench,
     commands,

@@ -8,10 +8,10 @@ from itertools import count
 import pytest
 
 from raytx import Tx
+from raytx.errors import invalid_input
 from raytx.orchestrator.core.load import admission
-from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.wire.ids import partition_of_key
-from raytx.orchestrator.wire.messages import ActKind
+from raytx.wire.ids import partition_of_key
+from raytx.wire.messages import ActKind
 from simulation.club import Entry, booking
 from simulation.club_cluster import Driven, driven
 from simulation.starting_apps import ADA, app_of

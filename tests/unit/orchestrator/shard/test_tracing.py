@@ -17,25 +17,18 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, Sampler
 from pydantic import BaseModel, StrictInt
 
 from integration.span_tree import problems
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
+from raytx.errors import DefiniteError
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.shard.tracing import EVENTS_MAX, ShardSpans
-from raytx.orchestrator.telemetry.tracer import Tracer
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status, SubmitRequest
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    Record,
-    StoredTransaction,
-    TransactionState,
-)
-from raytx.orchestrator.wire.trace_context import parse, span_id_of
+from raytx.telemetry.tracer import Tracer
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Command, Kind, Reply, Status, SubmitRequest
+from raytx.wire.records import Begun, Decided, Decision, Record, StoredTransaction, TransactionState
+from raytx.wire.trace_context import parse, span_id_of
 
 DRIVER = "00f067aa0ba902b7"
 PARENT = f"00-4bf92f3577b34da6a3ce929d0e0e4736-{DRIVER}-01"

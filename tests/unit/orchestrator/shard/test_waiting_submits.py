@@ -5,12 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raytx.orchestrator.shard.waiting_submits import Freeze, WaitingSubmits
-from raytx.orchestrator.wire.messages import (
-    SCHEMA_VERSION,
-    ClientBatch,
-    LookupRequest,
-    SubmitRequest,
-)
+from raytx.wire.messages import SCHEMA_VERSION, ClientBatch, LookupRequest, SubmitRequest
 
 
 def batch(*sagas: str, looks_up: str = "") -> ClientBatch:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.wire.records import Begun, Decided, Ended
+from raytx.wire.records import Begun, Decided, Ended
 from unit.orchestrator.transaction_log.log_bench import COMMIT, DAY, NOW, Log
 
 STEP = DAY // 2

@@ -5,10 +5,10 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import (
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
@@ -17,7 +17,7 @@ from raytx.orchestrator.wire.log_messages import (
     TakeReply,
     TakeRequest,
 )
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record, StoredTransaction
+from raytx.wire.records import Begun, Decided, Decision, Record, StoredTransaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import pytest
 
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.storage.sqlite.schema import create_log
+from raytx.definitions.settings import Settings
+from raytx.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.transaction_log import actor as actor_module
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import (
+from raytx.storage.sqlite.schema import create_log
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendStatus,
@@ -26,16 +26,8 @@ from raytx.orchestrator.wire.log_messages import (
     TakeReply,
     TakeRequest,
 )
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    Record,
-    Staged,
-    StoredTransaction,
-    encode,
-)
+from raytx.wire.messages import FlowWait
+from raytx.wire.records import Begun, Decided, Decision, Record, Staged, StoredTransaction, encode
 from unit.waiting import WAIT_S
 
 if TYPE_CHECKING:
@@ -278,7 +270,7 @@ async def test_a_log_that_cannot_start_serving_exits(
         raise MemoryError
 
     monkeypatch.setattr("os._exit", ended.set_result)
-    monkeypatch.setattr("raytx.orchestrator.runtime.actor.collect_garbage_rarely", broken)
+    monkeypatch.setattr("raytx.runtime.actor.collect_garbage_rarely", broken)
     assert await asyncio.wait_for(ended, WAIT_S) == 1
     with contextlib.suppress(MemoryError):
         await log._recovering

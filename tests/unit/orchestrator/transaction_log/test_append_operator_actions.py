@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import ACTS_KEPT_MS
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Decision, Ended, Parked, Resolved
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.wire.messages import ActKind
+from raytx.wire.records import Act, Decision, Ended, Parked, Resolved
 from unit.orchestrator.transaction_log.log_bench import (
     ABORT,
     COMMIT,

@@ -10,23 +10,23 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.storage import writer_thread as writer_module
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, store_error
-from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.storage.writer_thread import SHORT_MAX
+from raytx.errors import IndefiniteError
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import (
+from raytx.storage import writer_thread as writer_module
+from raytx.storage.sqlite.schema import create_log
+from raytx.storage.sqlite.tables import SqliteLogTables, store_error
+from raytx.storage.tables import StoreError
+from raytx.storage.writer_thread import SHORT_MAX
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendStatus,
     EpochRecord,
     TakeRequest,
 )
-from raytx.orchestrator.wire.records import Begun
+from raytx.wire.records import Begun
 from unit.waiting import WAIT_S
 
 if TYPE_CHECKING:

@@ -3,16 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
-from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.batches import BATCH_FLOW, BATCH_SERVICE
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import Parent, Tick
-from raytx.orchestrator.wire.records import Begun, Record, StoredTransaction, TransactionState
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.log_tables import MemoryLogTables
+from raytx.storage.place import Loss
+from raytx.wire.batches import BATCH_FLOW, BATCH_SERVICE
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import Parent, Tick
+from raytx.wire.records import Begun, Record, StoredTransaction, TransactionState
 from unit.orchestrator.transaction_log.log_bench import COMMIT, DAY, NOW, begun, decided, statuses
 
 PARENT = make_id(NOW, 7, 1, 1)

@@ -10,12 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS, TimeIndex
-from raytx.orchestrator.storage.sqlite.database import create_database
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import LOG_SCHEMA, create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteSql
-from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
 from raytx.orchestrator.transaction_log.queries import buckets_with
 from raytx.orchestrator.transaction_log.reader import (
     LogReader,
@@ -23,9 +17,15 @@ from raytx.orchestrator.transaction_log.reader import (
     TransactionSummary,
 )
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id, oldest_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Record
+from raytx.storage.log_rows import BUCKET_DIGITS, TimeIndex
+from raytx.storage.sqlite.database import create_database
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import LOG_SCHEMA, create_log
+from raytx.storage.sqlite.tables import SqliteLogTables, SqliteSql
+from raytx.storage.tables import LOG_KIND, StoreError
+from raytx.wire.ids import make_id, oldest_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Begun, Decided, Decision, Ended, Parked, Record
 
 NOW = 1_700_000_000_000
 WEEK_MS = 7 * 24 * 3_600_000

@@ -6,9 +6,6 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log import queries as backlog_module
 from raytx.orchestrator.transaction_log.queries import (
     NO_BACKLOG,
@@ -18,9 +15,12 @@ from raytx.orchestrator.transaction_log.queries import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Record
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.records import Begun, Decided, Decision, Ended, Parked, Record
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
-from raytx.orchestrator.storage.tables import StoreError
+from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, TakeRequest
-from raytx.orchestrator.wire.records import CancelledKey, Decided, Ended, Parked, TransactionState
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.storage.tables import StoreError
+from raytx.wire.ids import is_id
+from raytx.wire.log_messages import AppendResult, AppendStatus, TakeRequest
+from raytx.wire.records import CancelledKey, Decided, Ended, Parked, TransactionState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import Ended, Parked
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.wire.ids import make_id
+from raytx.wire.records import Ended, Parked
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 
 from conformance.flow_log import FlowLog, event
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.records import Woken
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.storage.sqlite.schema import create_log
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
 _WOKEN = "(SELECT txn FROM flow_records WHERE kind = 1)"

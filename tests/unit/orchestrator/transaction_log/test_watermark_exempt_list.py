@@ -15,12 +15,12 @@ from raytx.actors.runtime.handlers.suspects import Mark
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX
-from raytx.orchestrator.storage.tables import StoreFullError
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.messages import Command, Kind, Status
-from raytx.orchestrator.wire.records import DEFERRED_STAGE, Deferral, Ended, Parked, Woken
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.tables import PURGE_ROWS_MAX
+from raytx.storage.tables import StoreFullError
+from raytx.values.codec import encode_plain
+from raytx.wire.messages import Command, Kind, Status
+from raytx.wire.records import DEFERRED_STAGE, Deferral, Ended, Parked, Woken
 from unit.orchestrator.transaction_log.log_bench import COMMIT, NOW, Log, decided, sole, statuses
 
 LATER = NOW + 20_000

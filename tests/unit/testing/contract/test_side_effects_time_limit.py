@@ -1,6 +1,6 @@
 import sys
 
-from raytx.orchestrator.app_code.cpu_limit import CpuLimit
+from raytx.app_code.cpu_limit import CpuLimit
 from raytx.testing.contract.side_effects import NondeterminismCheck
 
 

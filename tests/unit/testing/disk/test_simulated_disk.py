@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
+from raytx.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.testing.disk.simulated_disk import Crashed, SimulatedDisk
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.storage.sqlite.disk import DataFile
+    from raytx.storage.sqlite.disk import DataFile
 
 DIRECTORY = Path("/data")
 PATH = DIRECTORY / "shop.sqlite"

@@ -2,7 +2,7 @@ import pytest
 
 from chaos.modes.own_databases import compare_appends
 from raytx.checkers.list_append import FLOW, app
-from raytx.orchestrator.wire.records import Begun, Decided, Decision
+from raytx.wire.records import Begun, Decided, Decision
 
 
 def records():

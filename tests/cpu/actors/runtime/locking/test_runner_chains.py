@@ -13,8 +13,8 @@ from raytx.actors.runtime.handlers import invocation
 from raytx.actors.runtime.steps.changes import decided_writes
 from raytx.actors.runtime.steps.locks import CHAIN_MAX, SLICE_MS
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.wire.messages import Caution, Committing, Status, first_execution
+from raytx.definitions.definition import decode_plain
+from raytx.wire.messages import Caution, Committing, Status, first_execution
 from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.scripted_services import (
     NOW_MS,

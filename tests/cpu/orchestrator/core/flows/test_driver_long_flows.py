@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.wire.records import TransactionState
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, take
 
 

@@ -7,9 +7,9 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, DatabaseService, RollbackOrder, StepError
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.step_names import BUILT_IN
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.wire.messages import Kind, Status
+from raytx.wire.step_names import BUILT_IN
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,
     Number,

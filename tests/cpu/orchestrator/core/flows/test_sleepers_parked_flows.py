@@ -6,7 +6,7 @@ import pytest
 
 from raytx.orchestrator.core.flows.sleepers import FULL_REPORT_MS
 from raytx.orchestrator.core.state.open_transactions import PARKED_PER_SLOT
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.wire.records import TransactionState
 from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, flow_of, take
 
 SLOTS = 64

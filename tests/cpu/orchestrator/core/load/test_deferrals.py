@@ -5,12 +5,12 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, RetryPolicy, Saga, Step, StepFailed
+from raytx.definitions.definition import encode_plain
+from raytx.limits import LOCK_MS_MAX
 from raytx.orchestrator.core.policy.parking import FAULT_RETRY
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.wire.log_messages import Pause, Pauses
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status, Tick
-from raytx.orchestrator.wire.records import Staged, TransactionState
+from raytx.wire.log_messages import Pause, Pauses
+from raytx.wire.messages import ActKind, Kind, Status, Tick
+from raytx.wire.records import Staged, TransactionState
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, add, flow_of, take
 
 COMMITTED = TransactionState.COMMITTED

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.definitions.settings import BreakerPolicy, ServiceLimitsPolicy
-from raytx.orchestrator.retry import BUDGET_PER_S, BUDGET_TOKENS_MAX
-from raytx.orchestrator.wire.messages import OutcomeStatus, Status
+from raytx.definitions.settings import BreakerPolicy, ServiceLimitsPolicy
+from raytx.retry import BUDGET_PER_S, BUDGET_TOKENS_MAX
+from raytx.wire.messages import OutcomeStatus, Status
 from unit.orchestrator.core.failing_services import TURN_MS, Deployment
 
 # This gives 200 submits per second.

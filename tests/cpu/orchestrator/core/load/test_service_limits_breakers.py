@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.wire.messages import Kind, Status
 from unit.orchestrator.core.circuit_breaker_in_coordinator_fixtures import OFFERED, down
 from unit.orchestrator.core.failing_services import Deployment
 

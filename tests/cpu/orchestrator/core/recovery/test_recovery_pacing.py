@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.orchestrator.core.recovery.recovery import ACTIVE_MAX, ACTIVE_MS, BATCH_MAX, INTERVAL_MS
-from raytx.orchestrator.wire.records import Decision
+from raytx.wire.records import Decision
 from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SERVICES, RecoveryBench, stored
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from cpu.testing.simulation import job_bench
 from polling import until
-from raytx.orchestrator.app_code.user_code import tracebacks_collected
+from raytx.app_code.user_code import tracebacks_collected
 from raytx.testing.simulation.databases.real_jobs import RealJobs
 
 

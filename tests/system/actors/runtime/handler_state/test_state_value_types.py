@@ -26,8 +26,8 @@ from raytx.actors.runtime.handler_state.state import (
     decode_value,
     encode_value,
 )
-from raytx.orchestrator.values.codec import decode_plain
 from raytx.testing.benches import PlainState
+from raytx.values.codec import decode_plain
 
 
 class Status(StrEnum):

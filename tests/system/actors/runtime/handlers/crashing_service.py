@@ -17,11 +17,11 @@ from pydantic import BaseModel
 
 from raytx import App, Call, Service, State
 from raytx.actors.runtime.service_actor import ServiceActor
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.log_messages import RedoReply
-from raytx.orchestrator.wire.messages import (
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.settings import make_settings
+from raytx.values.codec import encode_plain
+from raytx.wire.log_messages import RedoReply
+from raytx.wire.messages import (
     Command,
     CommandBatch,
     Committing,
@@ -32,7 +32,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.wire.records import encode
 
 
 class Life(msgspec.Struct):

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from raytx.orchestrator.values.codec import encode_plain
+from raytx.values.codec import encode_plain
 from unit.actors.runtime.tagged_models import Tagged
 
 SETS = """
 import sys
 from datetime import date
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.values.codec import encode_plain
+from raytx.application.app import App
+from raytx.values.codec import encode_plain
 from unit.actors.runtime.tagged_models import Box, Tagged
 words = {f"word-{n}" for n in range(9)}
 days = {"a": {date(2027, 1, n) for n in range(1, 9)}}

@@ -14,14 +14,14 @@ from raytx.actors.runtime.handlers.quarantine import CrashMarks, MarkSlot, Quara
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.engines import place_at
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.storage.sqlite.schema import create_store
+from raytx.values.codec import encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Reply, Status
 
 P = Kind.PREPARE
 C = Kind.COMMIT

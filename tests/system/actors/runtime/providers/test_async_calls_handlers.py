@@ -28,16 +28,16 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Call, NotYet, Refused, Service, State
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import BreakerPolicy
 from raytx.deploy.in_process.external_calls import AppLoopThread
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
-from raytx.orchestrator.wire.records import encode
+from raytx.errors import DefiniteError
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
 from raytx.testing.benches import ServiceBench
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Reply, Status
+from raytx.wire.records import encode
 
 NOW_MS = 5_000
 

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from polling import WAIT_S
 from raytx import App, Call, Flow, Service, Tx, connect
-from raytx.orchestrator.app_code.write_guard import guard
+from raytx.app_code.write_guard import guard
 
 
 class Invoice(BaseModel):

@@ -16,9 +16,9 @@ from raytx.actors.runtime.providers.call_errors import (
     requested_delay,
 )
 from raytx.actors.runtime.providers.provider import Provider
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.wire.reasons import Reason
+from raytx.app_code.user_code import describe_failure
+from raytx.definitions.settings import BreakerPolicy
+from raytx.wire.reasons import Reason
 
 # This status makes the server close the connection without an answer.
 CUT = 0

@@ -15,10 +15,10 @@ from raytx.actors.runtime.providers import hung_calls, thread_jobs
 from raytx.actors.runtime.providers.async_calls import CALLS_AT_ONCE_MAX, AsyncCalls, CallThread
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import BreakerPolicy
 from raytx.deploy.in_process.external_calls import AppLoopThread
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.wire.messages import Command, Kind
 
 CALL_MS = 100
 

@@ -13,7 +13,7 @@ import pytest
 from raytx import State, Tx
 from raytx.actors.runtime.under_test import blocked_connections
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
-from raytx.orchestrator.errors import OutsideCall
+from raytx.errors import OutsideCall
 from raytx.testing import check_app, given
 from unit.testing.parcels import Carrier, Parcel, app_of
 

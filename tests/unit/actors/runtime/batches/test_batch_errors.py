@@ -14,13 +14,13 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.definitions.definition import encode_plain
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.storage.tables import StoreError
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Reply, Status
 
 P = Kind.PREPARE
 C = Kind.COMMIT

@@ -8,11 +8,11 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.values.codec import decode_plain, encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.values.codec import decode_plain, encode_plain
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Status
 
 STEPS = 100
 

@@ -10,10 +10,10 @@ import pytest
 from conformance.engines import MemoryEngine, SqliteEngine
 from raytx.actors.runtime.batches.erasure import erase
 from raytx.actors.runtime.batches.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
-from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.wire.erasure import EraseRequest
-from raytx.orchestrator.wire.messages import Caution, Committing, Position, first_execution
+from raytx.storage.tables import SupersededError
+from raytx.storage.writer_thread import Writer
+from raytx.wire.erasure import EraseRequest
+from raytx.wire.messages import Caution, Committing, Position, first_execution
 from unit.actors.runtime.locking.locking_rig import LockingRig
 from unit.actors.runtime.locking.locking_stories import (
     a_first_finish_is_applied_and_its_repeat_is_acknowledged,

@@ -6,9 +6,9 @@ from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.handlers.suspects import Suspects
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.step_names import SEAL
+from raytx.wire.ids import oldest_id
+from raytx.wire.messages import Command, Kind
+from raytx.wire.step_names import SEAL
 
 OLD = oldest_id(1_000)
 YOUNG = oldest_id(2_000)

@@ -7,7 +7,7 @@ from command_terms import changed
 from raytx.actors.runtime.handler_state.holds import Holds
 from raytx.actors.runtime.locking.reports import HeldRefusals
 from raytx.actors.runtime.steps.work import Handled, Work
-from raytx.orchestrator.wire.messages import Caution, Status
+from raytx.wire.messages import Caution, Status
 from unit.actors.runtime.locking.locking_stories import (
     a_hold_is_invisible_survives_a_restart_and_commits_once,
     an_undo_discards_changes_but_keeps_their_locks,

@@ -6,9 +6,9 @@ from raytx import Refused, State, TooLittle
 from raytx.actors.runtime.handler_state.quantities import with_lock
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.steps.changes import decided_writes
-from raytx.orchestrator.wire.messages import Caution, Committing, first_execution
 from raytx.testing import ServiceBench
 from raytx.testing.benches import PlainState
+from raytx.wire.messages import Caution, Committing, first_execution
 from unit.actors.runtime.locking.locking_stories import takes_and_adds_commute_and_survive_a_restart
 from unit.actors.scripted_services import Script, Seen, Vault, commit, prepare, rollback, txn
 

@@ -13,11 +13,11 @@ from raytx.actors.runtime.handler_state.state import (
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.runtime.under_test.local import JournalReader
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.engines import place_at
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.service_tables import MemoryServiceTables
+from raytx.storage.sqlite.schema import create_store
 from raytx.testing.benches import PlainState
 
 READS = {

@@ -6,8 +6,8 @@ import pytest
 from pydantic import BaseModel, Field
 
 from raytx import AbortReason, Call, DefiniteError, Service, State
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.definitions.definition import encode_plain
+from raytx.wire.messages import Command, Kind
 
 
 class Seat(BaseModel):

@@ -17,14 +17,14 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.notes import decode_with_types, without_notes
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
 from raytx.testing.benches import ServiceBench
+from raytx.values.codec import codec_of
+from raytx.values.notes import decode_with_types, without_notes
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Status
 
 
 class Size(Enum):

@@ -41,17 +41,17 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.values.codec import encode_plain, stored_reader
-from raytx.orchestrator.wire.ids import fingerprint_of, make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.application.app import App
+from raytx.definitions.definition import Step
+from raytx.definitions.saga import Saga
+from raytx.errors import DefiniteError
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
 from raytx.testing.benches import ServiceBench
 from raytx.testing.contract.check import check_app
+from raytx.values.codec import encode_plain, stored_reader
+from raytx.wire.ids import fingerprint_of, make_id
+from raytx.wire.messages import Command, Kind, Status
 from unit.actors.runtime.tagged_models import Box
 
 STRICT = ConfigDict(strict=True)
@@ -298,7 +298,7 @@ def test_an_input_reaches_the_builder_unchanged(value):
 
 
 def _plain(value):
-    from raytx.orchestrator.values.codec import decode_plain  # noqa: PLC0415
+    from raytx.values.codec import decode_plain  # noqa: PLC0415
 
     return decode_plain(encode_plain(value))
 

@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BaseModel, PositiveInt
 from typing_extensions import TypeAliasType
 
 from raytx import DefiniteError, Event, Hold, Refused, SerializableService
-from raytx.orchestrator.app_code.user_code import describe_failure
+from raytx.app_code.user_code import describe_failure
 from raytx.testing import ServiceBench
 
 

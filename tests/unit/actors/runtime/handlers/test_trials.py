@@ -5,7 +5,7 @@ import asyncio
 from raytx.actors.runtime.handlers.trials import ALONE_S_MAX, QUIET_S, TURN_S_MAX, CrashTrials
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Handled, Work
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.wire.messages import Command, Kind, Status
 from unit.waiting import in_virtual_time
 
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.inquiries.wounds import WoundSender
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.wire.messages import Inquiry
-from raytx.orchestrator.wire.statuses import OwnLockWait
+from raytx.wire.messages import Inquiry
+from raytx.wire.statuses import OwnLockWait
 from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.scripted_services import NOW_MS, commit, prepare, rollback, txn
 

@@ -8,8 +8,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from command_terms import changed
-from raytx.orchestrator.wire.messages import NO_FIELDS
-from raytx.orchestrator.wire.step_names import RESUME, UNDO
+from raytx.wire.messages import NO_FIELDS
+from raytx.wire.step_names import RESUME, UNDO
 from unit.actors.scripted_services import commit, prepare, rollback, txn
 
 

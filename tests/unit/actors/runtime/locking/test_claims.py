@@ -7,7 +7,7 @@ import pytest
 from raytx.actors.runtime.locking.claims import LONG_WAIT_MS, SETBACKS_MIN, Claims
 from raytx.actors.runtime.steps.escrow import NO_STAKE
 from raytx.actors.runtime.steps.locks import Blocker, Entry, LockSet, LockTable
-from raytx.orchestrator.wire.messages import Caution
+from raytx.wire.messages import Caution
 
 
 def locks(text: str) -> LockSet:

@@ -15,7 +15,7 @@ from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.wire.messages import Reply, Status
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,

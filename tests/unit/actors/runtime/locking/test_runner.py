@@ -15,13 +15,13 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.actors.service import NotYet, Refused
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
-from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
-from raytx.orchestrator.wire.messages import Caution, Committing, Inquiry, Position, first_execution
-from raytx.orchestrator.wire.statuses import OwnLockWait
+from raytx.definitions.settings import FaultSettings
+from raytx.errors import DefiniteError, ErrorCode
+from raytx.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
+from raytx.storage.tables import ServiceChanges, StoreFullError
 from raytx.testing.benches import ServiceBench
+from raytx.wire.messages import Caution, Committing, Inquiry, Position, first_execution
+from raytx.wire.statuses import OwnLockWait
 from unit.actors.runtime.locking.locking_rig import LockingRig
 from unit.actors.runtime.locking.locking_stories import (
     locks_survive_a_restart_and_a_commit_runs_no_handler,

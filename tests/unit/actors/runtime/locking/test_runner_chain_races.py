@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from raytx.orchestrator.wire.messages import Status, first_execution
+from raytx.wire.messages import Status, first_execution
 from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.scripted_services import brief, commit, prepare, rollback, txn
 

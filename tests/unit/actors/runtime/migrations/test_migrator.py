@@ -14,8 +14,8 @@ from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
-from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.storage.tables import STATE_MIGRATIONS
+from raytx.storage.writer_thread import Writer
 from unit.actors.scripted_services import NOW_MS, Stack, Vault, prepare
 
 

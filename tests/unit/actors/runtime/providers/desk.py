@@ -14,9 +14,9 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLo
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import BreakerPolicy
+from raytx.wire.messages import Command, Kind
 
 EMPTY = encode_plain({})
 SLOTS = 8

@@ -12,9 +12,9 @@ from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Service
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import BreakerPolicy
+from raytx.wire.messages import Command, Kind
 
 STEPS = 200
 TURNS = 4

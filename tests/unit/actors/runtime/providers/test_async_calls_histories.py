@@ -17,12 +17,12 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import BreakerPolicy
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Reply, Status
 from unit.waiting import WAIT_S
 
 NOW_MS = 5_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.actors.runtime.providers.provider import Provider
-from raytx.orchestrator.definitions.settings import BreakerPolicy
+from raytx.definitions.settings import BreakerPolicy
 
 
 class ServerError(Exception):

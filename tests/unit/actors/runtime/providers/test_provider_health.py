@@ -13,8 +13,8 @@ import urllib3
 
 from raytx.actors.runtime.providers.call_errors import is_unreachable
 from raytx.actors.runtime.providers.provider import Provider
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
+from raytx.definitions.settings import BreakerPolicy
+from raytx.rpc.http_connections import HttpAnswer, UnknownEffectError
 
 
 def of_raytx(headers: dict[str, str], status: int = 500) -> Exception:

@@ -22,11 +22,11 @@ from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import Observed
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import BreakerPolicy
-from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.statuses import ActorStatus, NoRateLimit
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import BreakerPolicy
+from raytx.rpc.http_connections import HttpAnswer, UnknownEffectError
+from raytx.wire.messages import Command, Kind
+from raytx.wire.statuses import ActorStatus, NoRateLimit
 
 EMPTY = encode_plain({})
 

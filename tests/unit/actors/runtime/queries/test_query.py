@@ -18,15 +18,16 @@ from raytx.actors.runtime.queries import query_server
 from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.stored_state import store
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.application.participant import ParticipantSpec
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.rpc import batching
-from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.wire.messages import (
+from raytx.application.app import App
+from raytx.application.participant import ParticipantSpec
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.definitions.settings import make_settings
+from raytx.errors import DefiniteError
+from raytx.rpc import batching
+from raytx.storage.data_directory import DataDirectory
+from raytx.storage.sqlite.schema import create_store
+from raytx.testing.benches import ServiceBench
+from raytx.wire.messages import (
     Command,
     CommandBatch,
     Kind,
@@ -36,8 +37,7 @@ from raytx.orchestrator.wire.messages import (
     QueryRequest,
     ReplyBatch,
 )
-from raytx.orchestrator.wire.records import encode
-from raytx.testing.benches import ServiceBench
+from raytx.wire.records import encode
 from unit.actors.runtime.actor_rig import OneLoop, Owner, txn
 
 

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.queries import query_server, views
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
-from raytx.orchestrator.wire.records import encode
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.errors import ErrorCode
+from raytx.wire.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
+from raytx.wire.records import encode
 from unit.actors.runtime.isolation_rig import IsolationRig, start
 from unit.actors.scripted_services import Script, Seen, Vault, commit, prepare
 from unit.waiting import async_until

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.orchestrator.wire.messages import first_execution
+from raytx.wire.messages import first_execution
 from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.runtime.locking.locking_stories import hold, release, resume, statuses, undo
 from unit.actors.scripted_services import commit, prepare, rollback, txn

@@ -19,8 +19,8 @@ from raytx.actors.runtime.steps.ledger import (
     tombstone,
 )
 from raytx.actors.runtime.steps.work import finish_first
-from raytx.orchestrator.wire.ids import fingerprint_of, make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.wire.ids import fingerprint_of, make_id
+from raytx.wire.messages import Command, Kind, Status
 
 BEGAN_MS = 1_000_000
 TXN = make_id(BEGAN_MS, 7, 1, 1)

@@ -12,13 +12,13 @@ from raytx.actors.runtime.handler_state.cache import LruCache, RecentIds
 from raytx.actors.runtime.steps.ledger import Retention, RowState, finished, tombstone
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.orchestrator.application.participant import ServiceAudit, StepState
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.shared_policy.late_requests import LateRollback
-from raytx.orchestrator.shared_policy.provider_keys import CallNote
-from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
-from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
-from raytx.orchestrator.wire.messages import Kind
+from raytx.application.participant import ServiceAudit, StepState
+from raytx.errors import DefiniteError
+from raytx.shared_policy.late_requests import LateRollback
+from raytx.shared_policy.provider_keys import CallNote
+from raytx.storage.sqlite.readers import SqliteServiceSnapshot
+from raytx.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
+from raytx.wire.messages import Kind
 from unit.actors.runtime.store_bench import (
     command,
     held,

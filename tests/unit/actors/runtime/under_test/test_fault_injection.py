@@ -7,11 +7,11 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.under_test.fault_injection import Draws, FaultyService
-from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
+from raytx.definitions.settings import FaultSettings
+from raytx.errors import IndefiniteError
+from raytx.values.codec import codec_of
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Command, Kind, Reply, Status
 
 
 class Anything(BaseModel):

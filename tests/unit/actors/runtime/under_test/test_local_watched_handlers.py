@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from raytx.actors.shop.inventory import Inventory, Reserved
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import (
+from raytx.definitions.definition import encode_plain
+from raytx.storage.memory.journal import Journal
+from raytx.wire.ids import make_id
+from raytx.wire.messages import (
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -17,7 +17,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.wire.records import encode
 
 
 def send(participant, *commands: Command) -> list[Reply]:

@@ -7,7 +7,7 @@ import pytest
 
 from raytx import StepError
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.wire.messages import ActKind, ActRequest, Kind, OutcomeStatus
+from raytx.wire.messages import ActKind, ActRequest, Kind, OutcomeStatus
 from unit.orchestrator.core.flows.function_bench import bench_of, step
 
 

@@ -5,9 +5,9 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.recovery import in_doubt
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import NO_FIELDS, Status
-from raytx.orchestrator.wire.records import Decided, encode
+from raytx.wire.ids import partition_of
+from raytx.wire.messages import NO_FIELDS, Status
+from raytx.wire.records import Decided, encode
 from unit.orchestrator.core.decider_bench import DeciderBench
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from raytx.orchestrator.core.load import pacing
-from raytx.orchestrator.retry import BUDGET_TOKENS_MAX
-from raytx.orchestrator.wire.messages import Kind, OutcomeStatus, Parent, Status, Tick
-from raytx.orchestrator.wire.records import Decision
+from raytx.retry import BUDGET_TOKENS_MAX
+from raytx.wire.messages import Kind, OutcomeStatus, Parent, Status, Tick
+from raytx.wire.records import Decision
 from unit.orchestrator.core.bank_shard import OPEN_MAX, OUTSIDE_MAX, Shard
 from unit.orchestrator.core.coordinator_bench import stored_transaction
 

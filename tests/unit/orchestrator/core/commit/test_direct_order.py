@@ -8,7 +8,7 @@ from psycopg import Connection
 
 from raytx import Abort, DatabaseService, RollbackOrder
 from raytx.orchestrator.core.commit import direct_order
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status
+from raytx.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, flow_of, stock, take
 
 SEAL = "(seal north)"

@@ -7,11 +7,11 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import asdict
 
+from raytx.definitions.definition import Context, decode_plain, encode_plain
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.definitions.definition import Context, decode_plain, encode_plain
-from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.messages import ActKind, ActRequest, Status, Until
-from raytx.orchestrator.wire.records import Decision, Resolved
+from raytx.wire.ids import fingerprint_of
+from raytx.wire.messages import ActKind, ActRequest, Status, Until
+from raytx.wire.records import Decision, Resolved
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     CoreBench,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.wire.messages import Status
+from raytx.wire.messages import Status
 from unit.orchestrator.core.chain_bench import ChainBench, saga_of
 
 # A shard repeats an applied message within this time.

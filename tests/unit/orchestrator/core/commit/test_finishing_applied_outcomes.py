@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raytx.orchestrator.core.effects import Effects, Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.wire.messages import Status
-from raytx.orchestrator.wire.records import Decision, Parked, Resolved, StoredTransaction
+from raytx.wire.messages import Status
+from raytx.wire.records import Decision, Parked, Resolved, StoredTransaction
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     CoreBench,

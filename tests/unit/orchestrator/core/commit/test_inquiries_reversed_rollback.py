@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from pydantic import BaseModel
 
+from raytx.definitions.definition import RollbackOrder, Step, encode_plain
+from raytx.definitions.saga import Saga
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import RollbackOrder, Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Inquiry, Kind, Reply, Status, SubmitRequest
-from raytx.orchestrator.wire.records import Begun, Decided, Decision
-from raytx.orchestrator.wire.statuses import FailingStep
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Inquiry, Kind, Reply, Status, SubmitRequest
+from raytx.wire.records import Begun, Decided, Decision
+from raytx.wire.statuses import FailingStep
 
 
 class Nothing(BaseModel):

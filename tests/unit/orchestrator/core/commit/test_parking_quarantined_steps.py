@@ -2,9 +2,9 @@
 
 import pytest
 
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import ActKind, Status
-from raytx.orchestrator.wire.records import Decision
+from raytx.errors import ErrorCode
+from raytx.wire.messages import ActKind, Status
+from raytx.wire.records import Decision
 from unit.orchestrator.core.coordinator_bench import (
     CoreBench,
     codes,

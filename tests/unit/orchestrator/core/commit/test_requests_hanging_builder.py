@@ -8,22 +8,15 @@ from typing import TYPE_CHECKING
 import pytest
 from pydantic import BaseModel
 
+from raytx.definitions.definition import Context, Step, encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import Context, Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.storage.sqlite.schema import create_log
-from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import (
-    Command,
-    Kind,
-    OutcomeMessage,
-    Reply,
-    Status,
-    SubmitRequest,
-)
+from raytx.storage.sqlite.schema import create_log
+from raytx.storage.sqlite.tables import SqliteLogTables
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import Command, Kind, OutcomeMessage, Reply, Status, SubmitRequest
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -5,14 +5,9 @@ from datetime import timedelta
 import pytest
 
 from raytx import Saga, Step, StepFailed
-from raytx.orchestrator.app_code.time_limit import (
-    CALL_S_MAX,
-    SPECULATION_S_MAX,
-    TimeLimit,
-    TookTooLongError,
-)
-from raytx.orchestrator.wire.messages import Caution, Kind, Status
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.app_code.time_limit import CALL_S_MAX, SPECULATION_S_MAX, TimeLimit, TookTooLongError
+from raytx.wire.messages import Caution, Kind, Status
+from raytx.wire.records import TransactionState
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, add, flow_of, ship, take
 
 

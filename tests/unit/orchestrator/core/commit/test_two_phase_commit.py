@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.definitions.definition import RollbackOrder, encode_plain
-from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.definitions.definition import RollbackOrder, encode_plain
+from raytx.errors import InvariantViolation
+from raytx.retry import RetryPolicy
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Kind, Status
+from raytx.wire.records import Decided, Decision
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     NOW_MS,

@@ -10,17 +10,17 @@ from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx import Event, Flow, Refused, SerializableService, Service, State
-from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.app_code.cpu_limit import thread_limit
+from raytx.definitions.definition import Definition, decode_plain, encode_plain
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
-from raytx.orchestrator.definitions.definition import Definition, decode_plain, encode_plain
 from raytx.orchestrator.shard.tracing import ShardSpans
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
-from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
-from raytx.orchestrator.wire.messages import (
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.log_tables import MemoryLogTables
+from raytx.wire.ids import PARTITIONS, partition_of
+from raytx.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.wire.messages import (
     ActKind,
     ActRequest,
     Command,
@@ -32,8 +32,8 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import FlowRecords, Record, StoredTransaction
-from raytx.orchestrator.wire.step_names import BUILT_IN
+from raytx.wire.records import FlowRecords, Record, StoredTransaction
+from raytx.wire.step_names import BUILT_IN
 
 DAY_MS = 24 * 3_600_000
 SCHEDULES = {"nightly": "any rule"}

@@ -8,8 +8,8 @@ from datetime import timedelta
 import pytest
 
 from raytx import RollbackOrder, StepFailed
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import Staged, TransactionState
+from raytx.wire.messages import Kind, Status
+from raytx.wire.records import Staged, TransactionState
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, flow_of, ship, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind

@@ -8,11 +8,11 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, RetryPolicy, RollbackOrder, Step, StepFailed
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.wire.log_messages import Pause, Pauses
-from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind, LockWait, Status
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.wire.log_messages import Pause, Pauses
+from raytx.wire.messages import ActKind, Inquiry, Kind, LockWait, Status
+from raytx.wire.reasons import Reason
+from raytx.wire.records import TransactionState
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,
     Number,

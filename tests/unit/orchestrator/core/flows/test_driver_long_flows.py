@@ -7,12 +7,12 @@ from unittest.mock import create_autospec
 import pytest
 from msgspec.structs import replace
 
+from raytx.definitions.definition import decode_plain
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.flows import resident_flows
 from raytx.orchestrator.core.load.deferrals import STEPS_PER_REPLY, Deferrals
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import FlowRecords, Woken
+from raytx.wire.messages import Kind, Status
+from raytx.wire.records import FlowRecords, Woken
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, approval, stock, take
 
 STARTS: list[str] = []

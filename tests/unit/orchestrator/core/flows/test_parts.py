@@ -7,10 +7,10 @@ import pytest
 
 from raytx import Abort, StepError, StepFailed
 from raytx.actors.runtime.handler_state.quantities import AMOUNT_MAX
-from raytx.orchestrator.app_code.time_limit import TookTooLongError
+from raytx.app_code.time_limit import TookTooLongError
+from raytx.limits import LOCK_MS_MAX
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 from unit.orchestrator.core.chain_bench import ChainBench
 from unit.orchestrator.core.flows.function_bench import SOON, assert_clean, bench_of, run, step
 

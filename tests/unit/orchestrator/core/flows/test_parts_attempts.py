@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from raytx import Abort, StepError
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 from unit.orchestrator.core.flows.function_bench import assert_clean, bench_of, run, step
 
 

@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import Abort, SerializableService, StepError
+from raytx.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.core.flows.parts import logged_step_of
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.shared_policy.call_budget import REPLACEMENTS_MAX
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status
-from raytx.orchestrator.wire.records import AnsweredStep
+from raytx.shared_policy.call_budget import REPLACEMENTS_MAX
+from raytx.wire.messages import ActKind, Kind, Status
+from raytx.wire.records import AnsweredStep
 from unit.orchestrator.core.flows.flow_bench import FlowBench, _reply, add, approval, ship, take
 
 PREPARE, COMMIT, ROLLBACK, _ = Kind

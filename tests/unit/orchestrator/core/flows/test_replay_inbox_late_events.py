@@ -8,9 +8,9 @@ from datetime import timedelta
 import pytest
 
 from raytx import Event, WaitTimeout
+from raytx.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.core.flows.signals import PENDING_MS_MAX
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.wire.messages import Status
+from raytx.wire.messages import Status
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
     FlowBench,

@@ -7,9 +7,9 @@ import pytest
 from loguru import logger
 
 from raytx import StepFailed, WaitTimeout
-from raytx.orchestrator.app_code.flow_log import flows_muted
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import Staged, Woken
+from raytx.app_code.flow_log import flows_muted
+from raytx.wire.messages import Kind, Status
+from raytx.wire.records import Staged, Woken
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, add, approval, flow_of, take
 from unit.orchestrator.core.flows.inbox_receive_fixtures import (
     HOUR,

@@ -1,16 +1,9 @@
 """A rewind has only the effects that the core may have, such as the log events of the manual."""
 
 from raytx.orchestrator.core.flows.rewinds import plan_rewind
-from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import (
-    AnsweredStep,
-    FlowRecords,
-    LoggedStep,
-    Part,
-    Staged,
-    StepAnswer,
-)
-from raytx.orchestrator.wire.step_names import JOIN, TURNS, WAIT
+from raytx.wire.messages import Kind
+from raytx.wire.records import AnsweredStep, FlowRecords, LoggedStep, Part, Staged, StepAnswer
+from raytx.wire.step_names import JOIN, TURNS, WAIT
 from unit.orchestrator.core.chain_bench import ChainBench
 
 

@@ -20,18 +20,11 @@ from raytx import (
     StepFailed,
     WaitTimeout,
 )
-from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.core.flows.parts import identity_of, logged_step_of
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Send, Sleep
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.records import (
-    UNANSWERED,
-    Begun,
-    FlowRecords,
-    Signalled,
-    StepAnswer,
-    Woken,
-)
+from raytx.values.codec import encode_plain
+from raytx.wire.records import UNANSWERED, Begun, FlowRecords, Signalled, StepAnswer, Woken
 
 ID = "0" * 32
 BEGAN_MS = 1_000

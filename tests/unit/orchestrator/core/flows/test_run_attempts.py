@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from raytx import Abort
-from raytx.orchestrator.wire.messages import ActKind, Kind
+from raytx.wire.messages import ActKind, Kind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, ship, take
 
 

@@ -10,8 +10,8 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, RetryPolicy, StepFailed
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.definitions.definition import decode_plain
+from raytx.wire.messages import Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, flow_of, ship, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind

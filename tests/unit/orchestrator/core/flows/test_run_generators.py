@@ -5,7 +5,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 import pytest
 
 from raytx import Abort, StepError
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, add, ship, stock, take
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from raytx import Abort, Step
 from raytx.orchestrator.core.flows import run as flow_run
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.wire.messages import Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, flow_of, ship, stock, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind

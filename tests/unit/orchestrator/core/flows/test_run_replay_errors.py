@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, RetryPolicy
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
     FlowBench,

@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 
 from raytx import App, Flow, Refused, SerializableService, State, StepError
-from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.testing import given
+from raytx.wire.messages import Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, add, approval, ship, take
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.orchestrator.wire.messages import Status
+from raytx.wire.messages import Status
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, approval
 
 

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from raytx import Step
+from raytx.definitions.definition import decode_plain, encode_plain
 from raytx.orchestrator.core.commit.inquiries import is_asleep
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status, first_execution
-from raytx.orchestrator.wire.records import Parked, TransactionState
+from raytx.wire.messages import ActKind, Kind, Status, first_execution
+from raytx.wire.records import Parked, TransactionState
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
     FlowBench,

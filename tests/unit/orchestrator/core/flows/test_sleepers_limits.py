@@ -15,10 +15,10 @@ from raytx.orchestrator.core.flows.sleepers import FULL_REPORT_MS, TIMER_MS_MAX
 from raytx.orchestrator.core.flows.wake_quota import WakeQuota
 from raytx.orchestrator.core.recovery.recovery import BATCH_MAX, INTERVAL_MS
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.log_messages import DueSleeper
-from raytx.orchestrator.wire.messages import ActKind, Status
-from raytx.orchestrator.wire.records import FlowRecords, Signalled
+from raytx.wire.ids import make_id
+from raytx.wire.log_messages import DueSleeper
+from raytx.wire.messages import ActKind, Status
+from raytx.wire.records import FlowRecords, Signalled
 from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, take
 
 

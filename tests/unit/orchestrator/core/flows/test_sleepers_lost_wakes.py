@@ -8,10 +8,10 @@ from datetime import timedelta
 import pytest
 
 from raytx import StepError
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.log_tables import MemoryLogTables
+from raytx.wire.messages import ActKind, Inquiry, Kind
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, approval, ship, take
 
 PARKED = [("", "E_FAILOVER")]

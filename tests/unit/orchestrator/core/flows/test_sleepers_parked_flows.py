@@ -8,11 +8,11 @@ from datetime import timedelta
 import pytest
 
 from raytx import RetryPolicy, StepFailed
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status
-from raytx.orchestrator.wire.records import Staged, TransactionState
+from raytx.definitions.definition import decode_plain
+from raytx.limits import LOCK_MS_MAX
+from raytx.wire.ids import partition_of
+from raytx.wire.messages import ActKind, Kind, Status
+from raytx.wire.records import Staged, TransactionState
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, add, approval, ship, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind

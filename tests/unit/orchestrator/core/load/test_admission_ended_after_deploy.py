@@ -8,13 +8,13 @@ from pydantic import BaseModel
 
 from raytx import MissingResultsError
 from raytx.client.handle import from_message
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
 from raytx.serve.documents import as_document
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Kind, Status
+from raytx.wire.records import StoredTransaction, TransactionState
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     CoreBench,

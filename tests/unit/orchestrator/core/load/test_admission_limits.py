@@ -18,13 +18,12 @@ from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
+from raytx.application.app import App
 from raytx.cli.submit import Submission, read_submissions
-from raytx.orchestrator.application.app import App
-from raytx.orchestrator.core.recovery.operator_actions import check_act
-from raytx.orchestrator.definitions.definition import INPUT_BYTES_MAX, Step, check_key, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.limits import (
+from raytx.definitions.definition import INPUT_BYTES_MAX, Step, check_key, encode_plain
+from raytx.definitions.saga import Saga
+from raytx.errors import DefiniteError
+from raytx.limits import (
     CODE_CHARS_MAX,
     MESSAGE_CHARS_MAX,
     NESTING_MAX,
@@ -37,18 +36,12 @@ from raytx.orchestrator.limits import (
     is_deeper,
     is_open_ended,
 )
-from raytx.orchestrator.storage.sqlite.schema import create_store
-from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
-from raytx.orchestrator.values.redaction import REDACTED, redact
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import (
-    ClientBatch,
-    Command,
-    Kind,
-    LookupRequest,
-    Status,
-    SubmitRequest,
-)
+from raytx.orchestrator.core.recovery.operator_actions import check_act
+from raytx.storage.sqlite.schema import create_store
+from raytx.storage.sqlite.tables import SqliteServiceTables
+from raytx.values.redaction import REDACTED, redact
+from raytx.wire.ids import make_id
+from raytx.wire.messages import ClientBatch, Command, Kind, LookupRequest, Status, SubmitRequest
 from unit.orchestrator.core.coordinator_bench import CALLER, CoreBench, outcomes, saga, step
 
 ESCAPE = "\x1b[2J"

@@ -7,7 +7,7 @@ import pytest
 from msgspec.msgpack import Ext
 
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.wire.messages import SubmitRequest
+from raytx.wire.messages import SubmitRequest
 from unit.orchestrator.core.coordinator_bench import NOW_MS, CoreBench
 
 # The msgpack extension code for a datetime with an offset.

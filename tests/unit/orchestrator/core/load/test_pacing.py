@@ -2,7 +2,7 @@
 
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.load.pacing import PACE_FIRST
-from raytx.orchestrator.wire.messages import Kind, Parent
+from raytx.wire.messages import Kind, Parent
 from unit.orchestrator.core.bank_shard import Shard
 
 ORIGIN = Parent("parent", "start")

@@ -4,29 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 
+from raytx.definitions.definition import encode_plain
+from raytx.definitions.settings import ServiceLimitsPolicy
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.load.service_limits import STALLED_MS, ServiceLimits
 from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.definitions.settings import ServiceLimitsPolicy
-from raytx.orchestrator.retry import (
-    BUDGET_PER_S,
-    BUDGET_TOKENS_MAX,
-    PREPARE_RETRY,
-    RetryBudget,
-    RetryPolicy,
-)
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import (
-    Command,
-    Kind,
-    OutcomeStatus,
-    Reply,
-    Status,
-    SubmitRequest,
-)
-from raytx.orchestrator.wire.records import Decided
+from raytx.retry import BUDGET_PER_S, BUDGET_TOKENS_MAX, PREPARE_RETRY, RetryBudget, RetryPolicy
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import Command, Kind, OutcomeStatus, Reply, Status, SubmitRequest
+from raytx.wire.records import Decided
 from unit.orchestrator.core.coordinator_bench import step
 from unit.orchestrator.core.failing_services import SAGAS, TURN_MS, Deployment
 

@@ -6,9 +6,9 @@ from collections import Counter
 
 import pytest
 
-from raytx.orchestrator.shared_policy.circuit_breaker import PROBES
-from raytx.orchestrator.wire.log_messages import Pause, Pauses
-from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
+from raytx.shared_policy.circuit_breaker import PROBES
+from raytx.wire.log_messages import Pause, Pauses
+from raytx.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
 from unit.orchestrator.core.circuit_breaker_in_coordinator_fixtures import OFFERED, down
 from unit.orchestrator.core.failing_services import PER_TURN, TURN_MS, Deployment
 

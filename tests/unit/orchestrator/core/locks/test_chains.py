@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.wire.messages import Caution, Kind, Status
+from raytx.wire.messages import Caution, Kind, Status
 from unit.orchestrator.core.chain_bench import ChainBench, saga_of
 
 COUNT = ["left: add a 1; get a", "right: get z"]

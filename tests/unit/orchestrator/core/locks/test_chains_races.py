@@ -11,9 +11,9 @@ from raytx.actors.runtime.steps.ledger import answer
 from raytx.deploy.check.app_definitions import definitions_of, version_key
 from raytx.deploy.check.replay_check import NextRequests, Replay
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.shared_policy.circuit_breaker import BreakerState
-from raytx.orchestrator.wire.messages import Status
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.shared_policy.circuit_breaker import BreakerState
+from raytx.wire.messages import Status
+from raytx.wire.records import StoredTransaction
 from unit.actors.scripted_services import Script
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Right, saga_of
 

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import astuple, replace
 
+from raytx.definitions.definition import RollbackOrder, decode_plain, encode_plain
+from raytx.definitions.saga import Saga
+from raytx.limits import LOCK_MS_MAX
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT
-from raytx.orchestrator.definitions.definition import RollbackOrder, decode_plain, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.shard.service_channel import ServiceChannel
-from raytx.orchestrator.wire.messages import (
+from raytx.retry import RetryPolicy
+from raytx.wire.messages import (
     ALL_EXECUTIONS,
     Caution,
     Command,
@@ -25,7 +25,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     first_execution,
 )
-from raytx.orchestrator.wire.records import Decision
+from raytx.wire.records import Decision
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     CoreBench,

@@ -8,13 +8,13 @@ import pytest
 from raytx import Flow, StepError, Tx
 from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.steps.ledger import Retention
+from raytx.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.core.commit.inquiries import answer_unknown
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT
-from raytx.orchestrator.limits import CARRIED_BYTES_MAX
-from raytx.orchestrator.wire.log_messages import AppendStatus, RedoRequest
-from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until
-from raytx.orchestrator.wire.records import Begun, Staged
+from raytx.wire.log_messages import AppendStatus, RedoRequest
+from raytx.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until
+from raytx.wire.records import Begun, Staged
 from unit.actors import scripted_services
 from unit.actors.scripted_services import NOW_MS, Script, Seen, txn
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider, Right, saga_of

@@ -3,7 +3,7 @@
 import pytest
 
 from raytx.orchestrator.core.locks.spared_flows import deadlocks
-from raytx.orchestrator.wire.messages import Waiter
+from raytx.wire.messages import Waiter
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.wire.messages import Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, stock, take
 
 

@@ -1,6 +1,6 @@
 """A flow whose lost run may have paid gives up no call in order to end a deadlock."""
 
-from raytx.orchestrator.wire.messages import Kind
+from raytx.wire.messages import Kind
 from unit.orchestrator.core.chain_bench import ChainBench
 
 

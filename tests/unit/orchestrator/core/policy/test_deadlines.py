@@ -3,8 +3,8 @@
 import pytest
 
 from raytx import RetryPolicy
-from raytx.orchestrator.wire.log_messages import Pause, Pauses
-from raytx.orchestrator.wire.messages import Tick
+from raytx.wire.log_messages import Pause, Pauses
+from raytx.wire.messages import Tick
 from unit.orchestrator.core.flows.flow_bench import FlowBench, take
 
 

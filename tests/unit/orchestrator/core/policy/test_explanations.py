@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, A_WORKER, LockWait, Status
+from raytx.wire.messages import A_CONNECTION, A_ROW, A_WORKER, LockWait, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add
 
 HOLDER = "0" * 32

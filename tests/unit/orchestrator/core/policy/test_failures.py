@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Parked
+from raytx.wire.records import WHOLE_TRANSACTION, Parked
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     NOW_MS,

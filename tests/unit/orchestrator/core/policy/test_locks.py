@@ -6,10 +6,10 @@ import pytest
 from psycopg import Connection
 
 from raytx import DatabaseService
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.wire.messages import A_CONNECTION, Inquiry, Kind, LockWait, Status
-from raytx.orchestrator.wire.records import Decision
+from raytx.definitions.definition import encode_plain
+from raytx.limits import LOCK_MS_MAX
+from raytx.wire.messages import A_CONNECTION, Inquiry, Kind, LockWait, Status
+from raytx.wire.records import Decision
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of, stock, take
 
 

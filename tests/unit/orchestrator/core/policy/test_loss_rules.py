@@ -10,8 +10,8 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence, Permission
 from raytx.orchestrator.shard.relay import _request_of
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.messages import ActKind, Kind
-from raytx.orchestrator.wire.records import Act
+from raytx.wire.messages import ActKind, Kind
+from raytx.wire.records import Act
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, approval, stock, take
 from unit.orchestrator.core.lost_commits import lose_commits
 

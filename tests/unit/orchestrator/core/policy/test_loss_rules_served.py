@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.orchestrator.wire.messages import ActKind
+from raytx.wire.messages import ActKind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, take
 from unit.orchestrator.core.lost_commits import lose_commits
 

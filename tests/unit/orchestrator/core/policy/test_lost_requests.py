@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from raytx import Event, Service, State
 from raytx.orchestrator.core.policy.lost_requests import HOLDS_WAITS_MS, has_other_keys
-from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.restores import MARKS_SINCE_MS
 from raytx.orchestrator.transaction_log import store, wake_queues
 from raytx.orchestrator.transaction_log.lost_orders import LostOrders
-from raytx.orchestrator.wire.identities import former_identity, order_mark
-from raytx.orchestrator.wire.log_messages import LostOrdersRequest
-from raytx.orchestrator.wire.messages import ActKind, Kind
-from raytx.orchestrator.wire.records import Act
+from raytx.storage.place import Loss
+from raytx.storage.restores import MARKS_SINCE_MS
+from raytx.wire.identities import former_identity, order_mark
+from raytx.wire.log_messages import LostOrdersRequest
+from raytx.wire.messages import ActKind, Kind
+from raytx.wire.records import Act
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, approval, flow_of
 from unit.orchestrator.core.lost_commits import lose_commits
 

@@ -8,19 +8,19 @@ from typing import Any
 import msgspec
 import pytest
 
+from raytx.definitions.settings import Settings
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.recovery.fencing import (
     ALARM_AFTER_MS,
     UNKNOWN_MAX,
     UnknownTransactions,
 )
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.shard import actor as shard_module
 from raytx.orchestrator.shard.actor import Shard
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import CommandBatch, Inquiry
-from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.runtime.actor import Process
+from raytx.wire.ids import make_id
+from raytx.wire.messages import CommandBatch, Inquiry
+from raytx.wire.records import StoredTransaction
 
 
 class EmptyLog:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raytx.orchestrator.definitions.definition import RollbackOrder, encode_plain
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.log_messages import AppendStatus, Pause, Pauses
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status
-from raytx.orchestrator.wire.records import Act, Decision, Resolved
+from raytx.definitions.definition import RollbackOrder, encode_plain
+from raytx.errors import ErrorCode
+from raytx.retry import RetryPolicy
+from raytx.wire.log_messages import AppendStatus, Pause, Pauses
+from raytx.wire.messages import ActKind, Kind, Status
+from raytx.wire.records import Act, Decision, Resolved
 from unit.orchestrator.core.coordinator_bench import (
     NOW_MS,
     CoreBench,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from pydantic import BaseModel
 
+from raytx.definitions.definition import Step, encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.definitions.definition import Step, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import (
+from raytx.retry import RetryPolicy
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import (
     ActKind,
     ActRequest,
     Command,
@@ -21,7 +21,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import (
+from raytx.wire.records import (
     Begun,
     Decided,
     Decision,

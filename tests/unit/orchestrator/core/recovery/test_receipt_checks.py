@@ -8,10 +8,10 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Work
+from raytx.definitions.definition import encode_plain
 from raytx.orchestrator.core.recovery.receipt_checks import ANSWER_MS_MAX, RESEND_MS
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.wire.ids import make_id
+from raytx.wire.messages import Kind, Status
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider
 from unit.orchestrator.core.flows.function_bench import SOON, step
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from raytx.definitions.definition import Definition, encode_plain
 from raytx.orchestrator.core.effects import Effects, Lookup, Subscriber
 from raytx.orchestrator.core.recovery.quarantine import TRIAL_MS
 from raytx.orchestrator.core.recovery.recovery import (
@@ -13,11 +14,10 @@ from raytx.orchestrator.core.recovery.recovery import (
     PendingRecovery,
     RecoveryQueue,
 )
-from raytx.orchestrator.definitions.definition import Definition, encode_plain
-from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.log_messages import AppendStatus
-from raytx.orchestrator.wire.messages import Inquiry, Kind, Status
-from raytx.orchestrator.wire.records import Decision, Parked, Resolved, StoredTransaction
+from raytx.wire.ids import partition_of
+from raytx.wire.log_messages import AppendStatus
+from raytx.wire.messages import Inquiry, Kind, Status
+from raytx.wire.records import Decision, Parked, Resolved, StoredTransaction
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     NOW_MS,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from raytx.definitions.definition import encode_plain
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.policy.failures import FAULT_ATTEMPTS
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import ActKind, ActRequest, Status
-from raytx.orchestrator.wire.records import Decision, Parked
+from raytx.wire.messages import ActKind, ActRequest, Status
+from raytx.wire.records import Decision, Parked
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     CoreBench,

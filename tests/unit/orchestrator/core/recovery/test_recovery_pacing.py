@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from raytx.definitions.definition import Step
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.recovery.recovery import BATCH_MAX
-from raytx.orchestrator.definitions.definition import Step
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import OutcomeStatus
-from raytx.orchestrator.wire.records import Decision
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import OutcomeStatus
+from raytx.wire.records import Decision
 from unit.orchestrator.core.recovery_pacing_fixtures import (
     NOW_MS,
     SAGA,

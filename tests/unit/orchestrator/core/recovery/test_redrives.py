@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import ActKind, Redrive, Status, Tick
-from raytx.orchestrator.wire.records import Act
+from raytx.wire.log_messages import AppendResult, AppendStatus
+from raytx.wire.messages import ActKind, Redrive, Status, Tick
+from raytx.wire.records import Act
 from unit.orchestrator.core.coordinator_bench import (
     CoreBench,
     answers,

@@ -7,8 +7,8 @@ from datetime import timedelta
 import pytest
 
 from raytx import Saga, Service, State, Step, StepError, WaitTimeout
-from raytx.orchestrator.definitions.definition import encode_plain
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status
+from raytx.definitions.definition import encode_plain
+from raytx.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,
     Number,

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from raytx.orchestrator.definitions.definition import RollbackOrder, encode_plain
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.definitions.definition import RollbackOrder, encode_plain
+from raytx.wire.messages import Kind, Reply, Status
 from unit.orchestrator.core.coordinator_bench import CoreBench, commands, saga, step
 
 

@@ -5,9 +5,9 @@ from itertools import count
 import pytest
 
 from raytx import RollbackOrder, Saga, Step
-from raytx.orchestrator.definitions.definition import decode_plain, encode_plain
-from raytx.orchestrator.shared_policy.call_budget import REPLACEMENTS_MAX
-from raytx.orchestrator.wire.messages import ActKind, Kind, Status
+from raytx.definitions.definition import decode_plain, encode_plain
+from raytx.shared_policy.call_budget import REPLACEMENTS_MAX
+from raytx.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply
 
 STEPS = [

@@ -12,13 +12,13 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.admin.audit.auditor import audit
 from raytx.admin.timeline.history import timeline
-from raytx.orchestrator.application.app import App
+from raytx.application.app import App
+from raytx.definitions.definition import decode_plain
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.definitions.definition import decode_plain
-from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.messages import Command, OutcomeStatus
+from raytx.storage.sqlite.readers import SqliteLogSnapshot
+from raytx.wire.messages import Command, OutcomeStatus
 from unit.actors.shop.shop_in_process import Shop
 
 

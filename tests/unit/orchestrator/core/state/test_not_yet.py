@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from raytx.definitions.definition import DEADLINE_MS_MAX, encode_plain
+from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.recovery.recovery import INTERVAL_MS
 from raytx.orchestrator.core.state.not_yet import RECORD_EVERY_MS
-from raytx.orchestrator.definitions.definition import DEADLINE_MS_MAX, encode_plain
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.retry import BUDGET_TOKENS_MAX, RetryPolicy
-from raytx.orchestrator.wire.messages import Inquiry, Kind, Status, SubmitRequest
-from raytx.orchestrator.wire.records import Decision, Parked
+from raytx.retry import BUDGET_TOKENS_MAX, RetryPolicy
+from raytx.wire.messages import Inquiry, Kind, Status, SubmitRequest
+from raytx.wire.records import Decision, Parked
 from unit.orchestrator.core.coordinator_bench import (
     NOW_MS,
     CoreBench,

@@ -25,7 +25,7 @@ from raytx.orchestrator.core.state.states import (
 )
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction, Wait
-from raytx.orchestrator.wire.records import Decided, Decision, TransactionState
+from raytx.wire.records import Decided, Decision, TransactionState
 from unit.orchestrator.core.coordinator_bench import opened, saga, step, stored_transaction
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, take
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.wire.messages import Kind, Status
 from unit.orchestrator.core.coordinator_bench import CoreBench, commands, step
 
 

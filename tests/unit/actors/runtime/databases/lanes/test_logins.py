@@ -3,7 +3,7 @@
 import pytest
 
 from raytx.actors.runtime.databases.lanes.logins import PROOF_S, QUEUED_S_MAX, Logins
-from raytx.orchestrator.retry import REMIND_MS
+from raytx.retry import REMIND_MS
 
 
 class LoginsRig:

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.step_names import SEAL, UNDO
+from raytx.wire.messages import Kind, Status
+from raytx.wire.step_names import SEAL, UNDO
 from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig
 
 

@@ -6,9 +6,9 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause
 from raytx.actors.runtime.databases.protocol.room import LaneUse
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS
-from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
-from raytx.orchestrator.wire.messages import A_CONNECTION, Kind, Status
-from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.wire.direct_steps import Direct, DirectTerms
+from raytx.wire.messages import A_CONNECTION, Kind, Status
+from raytx.wire.receipt_names import OrderName
 from unit.actors.runtime.databases.core_rig import OLD, YOUNG, DatabaseCoreRig
 
 DIRECT = {"direct": DirectTerms(OrderName("order").encode(), "key", int(Direct.PREPARE))}

@@ -6,9 +6,9 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause, Receipt
 from raytx.actors.runtime.databases.protocol.lane_allocator import IDLE_MS
 from raytx.actors.runtime.databases.protocol.lane_queue import ALONE, ALONE_MS_MAX
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.receipt_names import LostPeriod
-from raytx.orchestrator.wire.step_names import SEAL
+from raytx.wire.messages import Kind, Status
+from raytx.wire.receipt_names import LostPeriod
+from raytx.wire.step_names import SEAL
 from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig
 
 LOST = Failure(FailureCause.LOST, "", "")

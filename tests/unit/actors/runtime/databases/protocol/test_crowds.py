@@ -5,10 +5,10 @@ import pytest
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.crowds import QUEUED_MS_MAX, STUCK_MS
 from raytx.actors.runtime.databases.protocol.sweeper import TICK_MS
-from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
-from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.wire.direct_steps import Direct, DirectTerms
+from raytx.wire.ids import oldest_id
+from raytx.wire.messages import Kind, Status
+from raytx.wire.receipt_names import OrderName
 from unit.actors.runtime.databases.core_rig import DatabaseCoreRig
 
 IDS = [oldest_id(1_000 * number) for number in range(1, 101)]

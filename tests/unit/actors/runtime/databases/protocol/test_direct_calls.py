@@ -14,12 +14,12 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 from raytx.actors.runtime.handlers.suspects import Mark
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
-from raytx.orchestrator.shared_policy.services import LOST_RUNS_TO_PAUSE
-from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
-from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of, oldest_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
-from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.shared_policy.services import LOST_RUNS_TO_PAUSE
+from raytx.wire.direct_steps import Direct, DirectTerms
+from raytx.wire.ids import began_ms_of, fingerprint_of, oldest_id
+from raytx.wire.messages import Command, Kind, Status
+from raytx.wire.reasons import Reason
+from raytx.wire.receipt_names import OrderName
 from unit.actors.runtime.databases.core_rig import DatabaseCoreRig
 
 PREPARE, COMMIT, ROLLBACK = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK

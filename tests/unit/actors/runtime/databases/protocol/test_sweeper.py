@@ -4,9 +4,9 @@ import pytest
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.steps.locks import age_of
-from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.step_names import RECEIPT
+from raytx.wire.ids import oldest_id
+from raytx.wire.messages import Kind, Status
+from raytx.wire.step_names import RECEIPT
 from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig
 
 

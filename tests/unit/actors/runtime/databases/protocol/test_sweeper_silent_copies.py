@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.orchestrator.wire.messages import A_CONNECTION
+from raytx.wire.messages import A_CONNECTION
 from unit.actors.runtime.databases.core_rig import OLD, YOUNG, DatabaseCoreRig
 
 

@@ -1,0 +1,36 @@
+"""Notes the times before which a log lacks records that the present release keeps.
+
+Each meta value is written once, when a shard first takes partitions under a release that knows it.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from raytx.storage.restores import (
+    EARLIER_LOSS_MS,
+    INHERITED_LOSS_MS,
+    LATE_CANCELS_MS,
+    MARKS_SINCE_MS,
+    OTHER_KEYS_MS,
+    UPGRADED_MS,
+)
+from raytx.storage.tables import LogTables
+
+# For this long, release 0.3.0 reported a loss, and took any event for the repeat of a lost one.
+RESENT_EVENTS_MS: Final = 7 * 24 * 3_600_000
+
+
+def missing_times(
+    tables: LogTables, loss_ms: int, now_ms: int, *, has_run_since_loss: bool
+) -> Iterator[tuple[str, int]]:
+    """Yield the meta values that the log lacks. `loss_ms` is the time of its open loss, or 0."""
+    upgrade_ms = now_ms if tables.meta("last_record") else 0
+    times = {
+        OTHER_KEYS_MS: loss_ms,
+        INHERITED_LOSS_MS: loss_ms if now_ms - loss_ms > RESENT_EVENTS_MS else 0,
+        LATE_CANCELS_MS: upgrade_ms,
+        UPGRADED_MS: upgrade_ms,
+        MARKS_SINCE_MS: upgrade_ms,
+        EARLIER_LOSS_MS: loss_ms if has_run_since_loss else 0,
+    }
+    return ((name, at_ms) for name, at_ms in times.items() if tables.meta(name) is None)

@@ -1,0 +1,57 @@
+"""A failed call no longer counts as in flight, even while it probes for the server."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raytx.errors import IndefiniteError
+from raytx.rpc import batching
+
+
+class Scripted(batching.Channel):
+    """Acts as both port and channel; the test answers each call with a session name."""
+
+    key = str
+
+    def __init__(self):
+        self.calls = asyncio.Queue()
+
+    async def call(self, payload):
+        answer = asyncio.get_running_loop().create_future()
+        self.calls.put_nowait((payload, answer))
+        return await answer
+
+    def encode(self, operations):
+        return "".join(operations)
+
+    def decode(self, answer):
+        return answer, [], 0
+
+    def deliver(self, results): ...
+
+    def settles(self, result, operation):
+        return True
+
+    def size(self, operation):
+        return 1
+
+
+async def test_the_operations_of_a_failed_call_go_to_a_successor_that_answers_the_probe(
+    monkeypatch,
+):
+    monkeypatch.setattr(batching, "PROBE_S", 0)
+    server = Scripted()
+    client = batching.BatchingClient(server, server)
+    client.send(["a", "b"])
+    _, first = await server.calls.get()
+    first.set_exception(IndefiniteError("E_UNREACHABLE", "lost"))
+    (probed, probe) = await server.calls.get()
+    (resent, again) = await server.calls.get()
+    assert probed == "a"
+    assert resent == "ab"
+    again.set_result("predecessor")
+    while client._session_id != "predecessor":
+        await asyncio.sleep(0)
+    probe.set_result("successor")
+    assert (await server.calls.get())[0] == "b"
+    await client.close()
