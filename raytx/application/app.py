@@ -127,8 +127,7 @@ class App(Copyable):
         self.__post_init__()
 
     def __post_init__(self) -> None:
-        # The frames in between are those of `__init__` and of its decorator.
-        note_app_file(sys._getframe(3).f_code.co_filename)  # noqa: SLF001 - the caller of `App`
+        note_app_file(sys._getframe(2).f_code.co_filename)  # noqa: SLF001 - the caller of `App`
         _check_members("services", "operations", self.services, ErrorCode.SERVICE_DEFINITION)
         _check_flows("flows", self.flows)
         for service in self.services:

@@ -8,6 +8,8 @@ from typing import Any
 EXAMPLE_EDITS = {"payments": {"sagas=": "flows="}}
 # The earlier names of `Call`'s fields. The constructor of 0.11.0 takes them, and the new projects before it read them.
 CALL_FIELDS = {"key": "reference", "request_key": "idempotency_key"}
+# The arguments that had no effect.
+ARGUMENTS = {"raytx:App": "edition", "raytx.testing:check_app": "strict", "raytx.testing:check_service": "strict"}
 # A class's first line and docstring, and then the rest of its body.
 _DATABASE_SERVICE = re.compile(r'(?m)(^class \w+\((?:Database|Django)Service\):\n(?:    """[^"]*"""\n\n)?)((?:(?: .*)?\n)*)')
 
@@ -24,7 +26,12 @@ def upgraded_examples(examples: dict[str, str]) -> dict[str, str]:
 def upgraded_names(names: dict[str, Any]) -> dict[str, Any]:
     call = names["raytx:Call"]
     parameters = [one | {"name": CALL_FIELDS.get(one["name"], one["name"])} for one in call["parameters"]]
-    return names | {"raytx:Call": call | {"parameters": parameters}}
+    without_arguments = {path: _without(names[path], name) for path, name in ARGUMENTS.items() if path in names}
+    return names | without_arguments | {"raytx:Call": call | {"parameters": parameters}}
+
+
+def _without(callable_: dict[str, Any], parameter: str) -> dict[str, Any]:
+    return callable_ | {"parameters": [one for one in callable_["parameters"] if one["name"] != parameter]}
 
 
 def upgraded_commands(commands: dict[str, Any]) -> dict[str, Any]:

@@ -32,7 +32,7 @@ EXEMPT = {
     "deploy/record.py": {"describe_restart", "up", "restart", "deploy", "log_of"},
 }
 ON_RAY = (
-    "raytx/telemetry/log_rotation.py",
+    "telemetry/log_rotation.py",
     "deploy/reloads/",
     "deploy/supervisor/__main__.py",
     "deploy/supervisor/cluster.py",

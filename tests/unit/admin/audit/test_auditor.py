@@ -28,8 +28,8 @@ def history() -> History:
     good.rows(4, hold="COMMITTED", charge="PREPARED")
     good.begin(5, "aborting", parked=True)
     good.rows(5, hold="PREPARED", charge="ROLLED_BACK")
-    good.begin(6, "aborted", saga="", version=0)
-    good.begin(7, "committed", saga="give")
+    good.begin(6, "aborted", flow="", version=0)
+    good.begin(7, "committed", flow="give")
     good.rows(7, charge="COMMITTED")
     good.ledgers["stock"].totals = {"units_sold": 3}
     good.ledgers["bank"].totals = {"captured_minor": 500}
@@ -133,7 +133,7 @@ def test_violations_of_the_services_own_checks_are_reported(history: History) ->
     [("committed", 0), ("aborted", 0), ("committing", 0), ("preparing", BEGAN_MS)],
 )
 def test_a_second_decision_is_found(history: History, state: str, decided_ms: int) -> None:
-    history.begin(9, state, saga="give", decided_ms=decided_ms)
+    history.begin(9, state, flow="give", decided_ms=decided_ms)
     history.rows(
         9,
         **{"committed": {"charge": "COMMITTED"}, "committing": {"charge": "PREPARED"}}.get(
@@ -212,7 +212,7 @@ def test_rows_below_the_watermark_may_be_missing_unless_their_transaction_is_ope
 
 @pytest.mark.parametrize("state", ["committed", "aborted"])
 def test_an_orphan_hold_of_an_ended_transaction_is_found(history: History, state: str) -> None:
-    history.begin(9, state, saga="give")
+    history.begin(9, state, flow="give")
     history.rows(9, charge="PREPARED")
     assert found(history.audit()) == {"orphan_hold": 1}
 
@@ -250,7 +250,7 @@ def test_a_row_must_match_its_sagas_definition(
 
 
 def test_a_key_cancelled_before_its_submit_has_no_rows(history: History) -> None:
-    history.begin(9, "aborted", saga="", version=0)
+    history.begin(9, "aborted", flow="", version=0)
     history.rows(9, hold="ROLLED_BACK")
     assert found(history.audit()) == {"definition": 1}
 

@@ -39,7 +39,7 @@ def test_a_resolution_does_not_excuse_a_row_that_contradicts_the_decision(
     state: str, decision: Decision, row: str
 ) -> None:
     history = History()
-    history.begin(90, state, saga="give")
+    history.begin(90, state, flow="give")
     if row:
         history.row(90, "charge", row)
     assert_resolved(history, 90, "charge", decision)
@@ -50,7 +50,7 @@ def test_a_resolution_does_not_excuse_a_row_that_contradicts_the_decision(
 
 def test_a_lost_row_is_found_even_after_the_retention_period() -> None:
     history = History()
-    history.begin(90, "committed", saga="give")
+    history.begin(90, "committed", flow="give")
     assert_resolved(history, 90, "charge", Decision.COMMIT)
     history.log.watermark_ms = BEGAN_MS + 1_000
     # A resolution that no ledger has confirmed is not purged.
@@ -59,7 +59,7 @@ def test_a_lost_row_is_found_even_after_the_retention_period() -> None:
 
 def test_a_performed_step_that_was_resolved_may_be_purged() -> None:
     history = History()
-    history.begin(90, "committed", saga="give")
+    history.begin(90, "committed", flow="give")
     resolved = Resolved(
         id_of(90), "charge", Decision.COMMIT, "ann", "told by hand", at_ms=5, awaited=False
     )
