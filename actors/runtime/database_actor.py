@@ -15,7 +15,6 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raytx.actors.runtime.batches.erasure import erase
-from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.databases.attributes import has_chosen_connections
 from raytx.actors.runtime.databases.lanes.job_runner import Database, JobRunner
 from raytx.actors.runtime.databases.lanes.pool import PoolOwner, WorkerPool
@@ -263,7 +262,7 @@ class DatabaseActor(ParticipantActor):
     def _metrics(self) -> dict[str, Any]:
         store = self._store if self._state == "serving" else None
         self._meter.database = self._database_report() if store else None
-        return self._meter.snapshot(store, InDoubtTracker(0), pending=0)
+        return self._meter.snapshot(store)
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
         return self._state == "serving" and bool(batch.commands)

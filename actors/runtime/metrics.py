@@ -45,8 +45,8 @@ class ServiceMeter:
     def snapshot(
         self,
         store: Store | None,
-        in_doubt: InDoubtTracker,
-        pending: int,
+        in_doubt: InDoubtTracker | None = None,
+        pending: int = 0,
         locking: SerializableRunner | None = None,
     ) -> dict[str, Any]:
         """Return a service's metrics. If there is no store, report only that it is not serving."""
@@ -62,9 +62,9 @@ class ServiceMeter:
         metrics.value("pending", pending, service=service)
         # A locking step has no ledger row before its decision, so count the tracked steps instead.
         # All locking steps are tracked, except those of holds, which have their own metric.
-        held = store.open_rows.count if locking is None else len(in_doubt)
+        held = store.open_rows.count if locking is None else len(in_doubt or ())
         metrics.value("held", held, service=service)
-        metrics.value("in_doubt", in_doubt.in_doubt, service=service)
+        metrics.value("in_doubt", in_doubt.in_doubt if in_doubt else 0, service=service)
         metrics.value("inquiries", self.inquiries, service=service)
         metrics.histogram("batch_messages", self.messages, service=service)
         metrics.histogram("batch_ms", self.took_ms, service=service)

@@ -114,7 +114,7 @@ async def test_an_erasure_waits_for_a_carried_vote_whose_rollback_would_store_it
     writer = Writer("test", pytest.fail)
     with closing(engine), closing(rig.store), closing(writer):
         rig.send(prepare(1, "put a 1", caution=Caution.NONE))
-        erasing = partial(erase, rig.store, rig.runner, writer, EraseRequest([txn(1)]))
+        erasing = partial(erase, rig.store, rig.runner.locks, writer, EraseRequest([txn(1)]))
         assert await erasing() == f"it has not released the locks of {txn(1)} yet"
         rig.send(rollback(1))
         assert await erasing() == ""
