@@ -35,15 +35,19 @@ class CheckedService(SimulatedService):
 
     def start_serving(self) -> None:
         super().start_serving()
+        if self.has_ledger:
+            self._check_steps()
+        if self.cluster.stores.has_written(self.role):
+            self.cluster.coverage.fire("service_rebuilt")
+        self._check_redone()
+        self.wrote()
+
+    def _check_steps(self) -> None:
         runner = self.actor._runner
         footprints = self.cluster.footprints.setdefault((self.role, self._migrations), {})
         self.step_checks = StepChecks(self.cluster, runner, self._report, footprints)
         runner._handle = partial(self.step_checks.handle, runner._handle)
         runner._handle_all = partial(self.step_checks.handle_all, runner._handle_all)
-        if self.cluster.stores.has_written(self.role):
-            self.cluster.coverage.fire("service_rebuilt")
-        self._check_redone()
-        self.wrote()
 
     def watched(self, state: State, transaction: str) -> State:
         return self.step_checks.watched(state, transaction)
@@ -126,7 +130,7 @@ class CheckedService(SimulatedService):
         self.loop.call_soon(self.cluster.violation, guarantee, f"{self.role} {text}")
 
     def dying(self, when: str) -> None:
-        batch = self.actor._batch if self.actor else ()
+        batch = self.actor._batch if self.actor and self.has_ledger else ()
         self.cluster.coverage.service_dying([work.command for work in batch], when)
 
     def _check_decided(self, command: Command) -> None:

@@ -187,6 +187,8 @@ class PromptService(SimulatedService):
                 Guarantee.LIVE, f"{self.role} did not answer {name} until it was sent again"
             )
         sender.unanswered[*key, command.kind] = _Unanswered(command, since_ms)
+        if not self.has_ledger:
+            return
         self._tracked_max = max(self._tracked_max, len(self.actor._in_doubt))
         if command.kind in _FINISHERS:
             held_ms = self._silent_ms(self._held.pop(key, now_ms))
@@ -234,7 +236,7 @@ class PromptService(SimulatedService):
         if is_vote:
             # A rollback that arrived before this reply may already have started its own external
             # call.
-            if key not in self.actor._async_calls:
+            if self.has_ledger and key not in self.actor._async_calls:
                 self._held[key] = self.cluster.now_ms
         elif reply.status in (Status.ACK, Status.APPLIED):
             self._held.pop(key, None)
