@@ -77,8 +77,9 @@ class DatabaseChecks:
         vote = commit.vote
         decided = commit.decision
         logged = self._cluster.decisions.get(vote.transaction)
+        is_harmless = self._only_repeats_resolved_run(commit)
         # Nothing reaches the log unless the database has committed it, or never can.
-        if logged is not None and not self._has_lost(server, vote.transaction):
+        if logged is not None and not is_harmless and not self._has_lost(server, vote.transaction):
             yield Guarantee.ATOMIC, f"commits {vote}, although the log has decided {logged}"
         if (decided.transaction, decided.execution) != vote:
             yield Guarantee.ATOMIC, f"commits {vote} with the decision {decided}"
@@ -86,6 +87,14 @@ class DatabaseChecks:
             if other is not server and vote not in {*other.contents.votes, *other.lost}:
                 yield Guarantee.ATOMIC, f"commits {vote}, for which {other.name} has no vote"
         yield from self._repeats(server, commit)
+
+    def _only_repeats_resolved_run(self, prepared: Prepared) -> bool:
+        """Whether a stale shard has repeated a lost run that an operator has resolved since.
+
+        The receipts have then answered every step, so none of the app's rows changes.
+        """
+        logged = self._cluster.decisions.get(prepared.vote.transaction)
+        return logged is not None and logged.is_resolved and not prepared.steps
 
     def _has_lost(self, server: Server, transaction: str) -> bool:
         return any(vote.transaction == transaction for vote in server.lost)
@@ -133,6 +142,8 @@ class DatabaseChecks:
         servers = self._cluster.databases.values()
         if self._is_decided(vote):
             yield Guarantee.ATOMIC, f"rolls back the committed {vote}"
+        elif self._only_repeats_resolved_run(prepared):
+            return
         elif any(one.has_bound_others_to(vote) for one in servers):
             yield Guarantee.ATOMIC, f"rolls back what another database has committed: {vote}"
         elif not (self._is_known(vote.transaction) or vote in server.settled):

@@ -119,7 +119,7 @@ def evidence_in(row: Receipt | None, check: Command) -> CommittedVote | None:
 
     A check that names a barrier asks whether the step's changes are gone, or its order has aborted.
     """
-    if barrier := OrderName.decode(check.identity).barrier:
+    if barrier := OrderName.decode(check.sql.order).barrier:
         stands = row and row.identity == barrier and row.execution in _STANDING
         return None if stands else CommittedVote(check.transaction, 0)
     if row is None:
