@@ -182,7 +182,7 @@ class BackupAndRestore:
 class _RestoredCluster(AimedCluster):
     """A cluster whose callers only cancel, and repeat what the log has lost."""
 
-    events_sent = 0
+    events_sent: tuple[Signal, ...] = ()
     # The transactions for which the operator has run a command.
     answered: frozenset[str] = frozenset()
 
@@ -200,12 +200,18 @@ class _RestoredCluster(AimedCluster):
         self.client.cancel(key)
 
     def send_event(self, signal: Signal) -> None:
-        self.events_sent += 1
+        self.events_sent += (signal,)
         self.client.signal(signal)
 
     def has_requests_under_way(self) -> bool:
-        """Keep the clock from skipping while a command of the operator may be sent again."""
-        return bool(self.client and (self.client.acting or self.events_sent > len(self.signals)))
+        """Keep the clock from skipping while a command of the operator may be sent again.
+
+        A flow that waits for a sleeper's turn may hold a late event back until that turn comes.
+        """
+        answered = Counter(signal.transaction for signal, _ in self.signals)
+        unanswered = Counter(signal.transaction for signal in self.events_sent) - answered
+        is_sending = unanswered.keys() - self.horizon.behind_sleepers
+        return bool(self.client and (self.client.acting or is_sending))
 
 
 class _HeldWaitsCheck:
