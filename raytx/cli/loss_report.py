@@ -40,7 +40,7 @@ _ANSWERS: Final[Mapping[LossAnswer, str]] = {
     LossAnswer.RUN_LAST: "a scheduled run that was not served: continue, after all other work",
 }
 _MISMATCHES: Final[Mapping[Mismatch, str]] = {
-    Mismatch.LOST: "with a payment: submit each again, or enter its missing steps by hand",
+    Mismatch.LOST: "with a payment: submit each again before the close, or else enter it by hand",
     Mismatch.RESOLVED: "resolved with a payment that stands: enter each by hand, or refund it",
     Mismatch.UNFINISHED: "resolved, and booked in your database: check their other steps by hand",
     Mismatch.SURPLUS: "ended without this payment: refund it, unless the provider has since",
@@ -111,10 +111,13 @@ def plan_text(export: PaymentExport, said: Statements, review: Review) -> Iterat
     counts = Counter((item.answer, item.reason) for item in plan.answers)
     for (answer, reason), count in counts.items():
         yield Text(f"{count:>8,}  {_ANSWERS[answer]}{f' ({reason})' if reason else ''}")
-    if left := len(plan.later) + len(plan.to_compare) + len(plan.questions):
-        yield Text(f"{left:>8,}  must wait for other answers, or for you")
+    if plan.later:
+        yield Text(f"{len(plan.later):>8,}  must wait for other answers, or for --caught-up")
+    if left := len(plan.to_compare) + len(plan.questions):
+        yield Text(f"{left:>8,}  must wait for you; they are listed below")
     yield Text(
         "The same rules then apply to the work that has waited, or that is started meanwhile. "
+        "Served work may stop again, so that you can compare its request. "
         "raytx also stores the references for good, so that no lost order runs again unchecked."
     )
 

@@ -11,13 +11,15 @@ from raytx.telemetry.event_log import iso
 
 _CATCH_UP = "send the orders, events and cancels of the lost window again"
 _DONE = "nothing: the recovery is complete"
+_DONE_BUT_BY_HAND = "nothing in raytx: the recovery ends when you have dealt with the orders above"
 
 
 def next_step(status: LossStatus, review: Review | None, options: ExportOptions) -> str:
     """`review` is None if the operator has given no export, and has stated nothing."""
     # That statement covers only the requests that were listed when it was made.
     options = replace(options, same_requests=False)
-    return next(_steps(status, review, options), _DONE)
+    has_orders_left = review is not None and bool(review.comparison.by_hand)
+    return next(_steps(status, review, options), _DONE_BUT_BY_HAND if has_orders_left else _DONE)
 
 
 def _steps(status: LossStatus, review: Review | None, options: ExportOptions) -> Iterator[str]:
@@ -28,6 +30,8 @@ def _steps(status: LossStatus, review: Review | None, options: ExportOptions) ->
         yield f"start the deployment without --paused, so that it parks the work; then {again}"
     if status.unowned_votes:
         yield f"decide each transaction that is in doubt above; then {again}"
+    if review is not None and review.plan.answers:
+        yield f"{again}, and confirm the plan"
     is_listed = found.parked or found.sleeping
     if status.providers and (status.are_sales_held or (is_listed and review is None)):
         yield _ask_for_exports(status, options)
@@ -87,8 +91,6 @@ def _ask_for_exports(status: LossStatus, options: ExportOptions) -> str:
 def _after_review(review: Review, options: ExportOptions) -> Iterator[str]:
     plan = review.plan
     comparison = review.comparison
-    if plan.answers:
-        yield f"run `{options.command()}`, and confirm the plan"
     tasks = []
     if plan.questions:
         tasks.append(f"answer the {plural(len(plan.questions), 'open question')} above")
