@@ -23,7 +23,7 @@ CALL_MS_MAX = 60_000
 # The longest retry delay that a `NotYet` may request.
 RETRY_AFTER_MS_MAX = 3_600_000
 # Why a step waits while a rate limit holds back its call.
-AWAITS_TURN = "waiting for its turn under the provider's rate limit"
+AWAITS_PERMIT = "waiting for its turn under the provider's rate limit"
 # Ends the message of a call that failed through no fault of the app. Reports look for this text and
 # the next in stored messages.
 PROVIDER_IS_DOWN = "; the provider is unavailable"

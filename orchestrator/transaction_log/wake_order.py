@@ -53,9 +53,9 @@ class WakeOrder:
             flow, outlet = split_queue(queue)
             oldest = self._queues.due(request.partitions, queue, request.now_ms, limit)
             if outlet:
-                # The flows of an outlet take turns, and a varying one has the first.
+                # The flows of an outlet alternate, and a varying one goes first.
                 lot = zlib.crc32(f"{request.now_ms}{queue}{oldest[:1]}".encode())
-                ranked += [((turn, lot), row, outlet) for turn, row in enumerate(oldest)]
+                ranked += [((rank, lot), row, outlet) for rank, row in enumerate(oldest)]
             else:
                 ranks = self._ranks(request, flow, oldest, limit)
                 ranked += [((rank, 0), row, flow) for row, rank in ranks.items()]

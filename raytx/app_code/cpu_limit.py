@@ -147,7 +147,7 @@ class CpuLimit(TimeLimit):
     def _press_with_spare_frames(self) -> None:
         depth = sys.getrecursionlimit() + _SPARE_FRAMES
         sys.setrecursionlimit(depth - _SPARE_FRAMES // 2)
-        # The call may use up that half if it gets a turn now. On Python 3.11, the next two steps
+        # The call may use up that half if it runs now. On Python 3.11, the next two steps
         # are written in C, so no other thread can run between them.
         steps = partial(self._call_soon, self._tighten), partial(sys.setrecursionlimit, depth)
         list(map(operator.call, steps))

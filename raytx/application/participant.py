@@ -236,7 +236,7 @@ class ParticipantSpec(msgspec.Struct, frozen=True):
 
 
 class Mail(NamedTuple):
-    """An encoded `ReplyBatch` that one call of `LocalParticipant.turn` sends to one peer."""
+    """An encoded `ReplyBatch` that one call of `LocalParticipant.run_round` sends to one peer."""
 
     peer: str
     payload: bytes
@@ -269,7 +269,7 @@ Watch = Callable[[HandlerCall, Callable[[], Any]], Any]
 class LocalParticipant(Protocol):
     """A service running in this process on a journal, with the real handlers, ledger and rules.
 
-    The service has no threads. Instead, the test calls `turn` while `busy` is true, and calls
+    The service has no threads. Instead, the test calls `run_round` while `busy` is true, and calls
     `answer` for every key in `asked`.
     """
 
@@ -279,7 +279,7 @@ class LocalParticipant(Protocol):
 
     @property
     def busy(self) -> bool:
-        """Whether messages are waiting for the next call of `turn`."""
+        """Whether messages are waiting for the next call of `run_round`."""
 
     def query(self, name: str, request: bytes) -> bytes:
         """Run a query, and return the encoded answer.
@@ -302,7 +302,7 @@ class LocalParticipant(Protocol):
     def arrive(self, payload: bytes) -> None:
         """Receive an encoded `CommandBatch`."""
 
-    def turn(self, wall_ms: int, now_ms: int) -> list[Mail]:
+    def run_round(self, wall_ms: int, now_ms: int) -> list[Mail]:
         """Handle the waiting messages as one batch, and return replies that are already durable.
 
         Args:

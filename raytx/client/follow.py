@@ -324,7 +324,7 @@ class Follower:
         is_in_doubt = False
         key = make(0).key
         while True:
-            # The event overtakes a submit that waits for its turn.
+            # The event overtakes a submit that waits for admission.
             is_early = self._shards.awaits_admission(key)
             message, was_repeated = await self._ask(make)
             is_early |= self._shards.awaits_admission(key)

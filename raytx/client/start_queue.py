@@ -22,12 +22,12 @@ class StartQueue:
     Attributes:
         in_flight_max: how many starts of one flow are sent at a time. The others cause no traffic,
             and leave the rest of the connection's `waiting_max` requests to other work.
-        turns: enforces that limit, by flow.
+        rooms: enforces that limit, by flow.
     """
 
     def __init__(self, waiting_max: int) -> None:
         self.in_flight_max = max(1, min(waiting_max // 4, IN_FLIGHT_MAX))
-        self.turns: defaultdict[str, Room] = defaultdict(partial(Room, self.in_flight_max))
+        self.rooms: defaultdict[str, Room] = defaultdict(partial(Room, self.in_flight_max))
         self._reading = asyncio.Lock()
         self._wait_reason = WaitReason()
         self._asked: set[str] = set()

@@ -42,7 +42,7 @@ class Start:
             with suppress(TimeoutError):
                 async with (
                     asyncio.timeout(timeout_s),
-                    self._connection.starts.turns[self._given.name],
+                    self._connection.starts.rooms[self._given.name],
                 ):
                     return await self._retry()
         finally:

@@ -143,7 +143,7 @@ def _is_asynchronous_orm(loan: Loan) -> bool:
 
 
 def _allow_only_queries(loan: Loan, text: str, *, changes: bool) -> None:
-    with loan.link.turn():
+    with loan.link.exclusive():
         if loan.has_ended:
             return
         if changes or not only_reads(loan.link, {text}):

@@ -129,7 +129,7 @@ class EngineLink(Link):
         return bool(self._loop and is_on(self._loop))
 
     @contextmanager
-    def turn(self) -> Iterator[None]:
+    def exclusive(self) -> Iterator[None]:
         if not self.is_on_loop():
             with self._lock:
                 yield

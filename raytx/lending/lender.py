@@ -33,7 +33,7 @@ class Lender:
         separates_settings: whether each borrower has PostgreSQL settings of its own.
         settings_outlast_commits: whether a SET LOCAL on the handler's `db` lasts until the handler
             returns. With None it does not, and a statement that may rely on it is a hazard.
-        overlaps_writers: whether idle writers give up their turns when many tasks are waiting.
+        overlaps_writers: whether idle writers give up the mutex when many tasks are waiting.
             The lender must run the handler again without this policy if it then fails.
         keeps_locks: whether advisory locks, and the row locks of a borrower that has not written,
             may outlast the app's unlock or rollback.

@@ -100,7 +100,7 @@ class Link(ABC):
         """Whether the running code is on the event loop of an asynchronous driver."""
         return False
 
-    def turn(self) -> AbstractContextManager[object]:
+    def exclusive(self) -> AbstractContextManager[object]:
         """Keep a handler's other threads and tasks from sending statements."""
         return self._lock
 

@@ -86,7 +86,7 @@ class Loan:
         failure: an error that fails the step, even if the handler has caught it.
         postponed: the borrower whose `copy` or `stream` has not sent its statement yet.
         orm: the handler's `JoinedSessions`, once it has used SQLAlchemy.
-        turns: the handler's `TransactionTurns`, once it has used SQLAlchemy.
+        mutex: the handler's `TransactionMutex`, once it has used SQLAlchemy.
         early_check: surrounds a statement that fires the deferred triggers.
         settings: None unless the lender separates settings.
         unmanaged: stands for the transaction of an ORM that sets its own savepoints.
@@ -119,7 +119,7 @@ class Loan:
     is_used: bool = False
     line: Lineage = ()
     is_sending: bool = False
-    turns: Any = None
+    mutex: Any = None
     early_check: Callable[[], AbstractContextManager[None]] = nullcontext
     settings: SharedSettings | None = None
     unmanaged: Borrower | None = None

@@ -448,7 +448,7 @@ class BatchingServer[Result]:
             return
         peer.ready.extend(results)
         if peer.push is not None:
-            # Results that become ready in the same turn of the loop share a message.
+            # Results that become ready in the same iteration of the loop share a message.
             asyncio.get_running_loop().call_soon(self._push, peer)
             return
         while peer.ready and peer.waiting:

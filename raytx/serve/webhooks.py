@@ -296,7 +296,7 @@ class _Receiver:
     def __init__(self, url: str, signers: Mapping[str, Signer]) -> None:
         self.connections = Connections(url, ANSWER_S_MAX, None)
         self._signers = signers
-        self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
+        self._slots = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
         # The time, on the event loop's clock, until which requests to this URL are paused. After a
         # 410 response, the pause never ends.
         self._paused_until_s = -math.inf
@@ -304,7 +304,7 @@ class _Receiver:
     async def post(self, flow: str, identity: str, body: bytes) -> str:
         """Send a webhook once; return the problem, or "" if the receiver accepted the webhook."""
         now_s = asyncio.get_running_loop().time
-        async with self._turns[flow]:
+        async with self._slots[flow]:
             # Loop, because the response to another request may extend the pause meanwhile.
             while (pause_s := self._paused_until_s - now_s()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(pause_s)

@@ -126,7 +126,7 @@ class CallTerms(Wire, frozen=True):
 
     # For a prepare that may be retried, the time until the shard gives up.
     left_ms: int = 0
-    # For background work, the backlog that it belongs to. Backlogs take turns.
+    # For background work, the backlog that it belongs to. Backlogs alternate.
     backlog: str = ""
     # With `notes_since_ms`, the time of the decision, before which no commit or perform was sent.
     decided_ms: int = 0
@@ -822,7 +822,7 @@ class OutcomeMessage(Wire, frozen=True):
     is_forgotten: bool = False
     # With REJECTED, the field that is at fault.
     field: str = ""
-    # With E_OVERLOADED, how long the client should let the submit wait for its turn.
+    # With E_OVERLOADED, how long the client should let the submit wait for admission.
     wait_ms: int = 0
     # With COMMITTED or ABORTED, the aborted attempt whose key this transaction has taken over.
     redrive_of: str = ""

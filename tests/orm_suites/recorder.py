@@ -31,7 +31,7 @@ SET_SEQUENCES = (
 )
 
 
-class Turn(BaseModel):
+class Numbered(BaseModel):
     number: int
 
 
@@ -60,13 +60,13 @@ class Recorder:
         self._db.execute("CREATE SCHEMA test_schema")
         self._db.execute(f"SET lock_timeout = '{TEST_S_MAX}s'")
 
-        async def run(tx: Tx, turn: Turn) -> None:
-            await tx.step(service.transact_run, turn.number)
+        async def run(tx: Tx, given: Numbered) -> None:
+            await tx.step(service.transact_run, given.number)
 
         if IS_IN_STEP:
             # The service itself would report each warning only once.
             self._stack.enter_context(patch.object(Shared, "warn", self._warnings.append))
-            self._flow = Flow(name="test", input=Turn, run=run, services=[service])
+            self._flow = Flow(name="test", input=Numbered, run=run, services=[service])
             app = App(services=[service], flows=[self._flow])
             data = RESULTS.with_name("data")
             self._client = self._stack.enter_context(connect(data, app=app, in_process=True))
@@ -117,7 +117,7 @@ class Recorder:
 
     def _run_flow(self):
         deadline = time.monotonic() + TEST_S_MAX
-        outcome = self._client.submit(self._flow, Turn(number=self._count)).outcome()
+        outcome = self._client.submit(self._flow, Numbered(number=self._count)).outcome()
         # The caller may learn the outcome before the database does.
         while self._db.execute(VOTES).rowcount:
             assert time.monotonic() < deadline, "a transaction has stayed prepared"

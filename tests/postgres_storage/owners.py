@@ -38,7 +38,7 @@ class Log:
             NOW,
         ).epochs
 
-    def turn(self, day=0, payload=b"input"):
+    def write(self, day=0, payload=b"input"):
         number = next(_NUMBERS)
         txn = make_id(NOW + day * DAY_MS, PARTITION, self.epoch, number)
         records = [
@@ -82,7 +82,7 @@ class Service:
     def __init__(self, place):
         self.tables = place.open_service("stock", "run")
 
-    def turn(self, day=0, payload=b"input"):
+    def write(self, day=0, payload=b"input"):
         number = next(_NUMBERS)
         txn = make_id(NOW + day * DAY_MS, PARTITION, 1, number)
         row = (txn, "step", "reserve", 0, b"", payload, b"", "", "", number, NOW, 0, 0)

@@ -111,10 +111,10 @@ def test_any_other_failover_may_have_lost_commits(zone, doubt):
 @pytest.mark.parametrize("survivor", ["service", "standby"])
 def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
     service = zone.stores.open(Service)
-    service.turn()
+    service.write()
     zone.stop_waiting()
     zone.primary.hold_replication()
-    service.turn()
+    service.write()
     zone.active.write()
     zone.witness.presence.look()
     zone.fail()
@@ -123,7 +123,7 @@ def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
         zone.witness.presence.look()
     else:
         with pytest.raises(SupersededError):
-            service.turn()
+            service.write()
     lost_turns = 1 if survivor == "service" else 0
     assert zone.losses() == [Loss(turns=lost_turns, decisions=0, is_counted=False)]
 

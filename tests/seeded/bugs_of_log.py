@@ -116,8 +116,8 @@ LOG: Final = (
         (
             Edit(
                 f"{_MEMORY_TABLES}.commit",
-                "turn, sync=sync",
-                'turn, sync=sync and self.name != "log"',
+                "entry, sync=sync",
+                'entry, sync=sync and self.name != "log"',
             ),
         ),
     ),

@@ -152,7 +152,7 @@ SERVICES: Final = (
     Bug(
         "a service replies before its sync",
         "rows are answered before they are synced",
-        (Edit(f"{_MEMORY_TABLES}.commit", "turn, sync=sync", 'turn, sync=self.name == "log"'),),
+        (Edit(f"{_MEMORY_TABLES}.commit", "entry, sync=sync", 'entry, sync=self.name == "log"'),),
     ),
     Bug(
         "a service opens without a sync",

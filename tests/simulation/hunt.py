@@ -143,8 +143,8 @@ def hunt(
     told = 0
     is_timed = minutes and not schedules
     found = search.explored
-    turns = by_time([search], minutes) if is_timed else by_count([search], schedules or 1)
-    for _ in run_searches(turns, workers or processor_count()):
+    chunks = by_time([search], minutes) if is_timed else by_count([search], schedules or 1)
+    for _ in run_searches(chunks, workers or processor_count()):
         for run in list(search.findings.values())[told:]:
             told += 1
             print(f"seed {run.seed} fails after {found.cpu_s:.0f} CPU s:", ": ".join(run.violation))

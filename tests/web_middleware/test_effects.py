@@ -20,7 +20,7 @@ from databases.stacks import Note, Plain, Steps, new_engine, service_on
 from polling import until
 from raytx import DjangoService
 from raytx_web import after_commit, decisions
-from raytx_web.lending.concurrency import turns
+from raytx_web.lending.concurrency import mutex
 from raytx_web.reports import warn_once
 from web_middleware.coordinator import request
 from web_middleware.sites import DJANGO_STACKS, STACKS, assert_refused, note
@@ -70,7 +70,7 @@ def test_a_thread_that_outlives_its_request_causes_a_warning(site_of, stack, cap
 
 
 def test_a_task_that_is_not_awaited_joins_or_cannot_write(site_of, monkeypatch):
-    monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 0.5)
+    monkeypatch.setattr(mutex, "STRAGGLER_S_MAX", 0.5)
     site = site_of("fastapi asyncpg")
     tasks = []
     may_write = asyncio.Event()
@@ -89,7 +89,7 @@ def test_a_task_that_is_not_awaited_joins_or_cannot_write(site_of, monkeypatch):
     until(tasks[0].done)
     assert "has returned" in str(tasks[0].exception())
     assert site.commit() == []
-    monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 60)
+    monkeypatch.setattr(mutex, "STRAGGLER_S_MAX", 60)
     site.raytx.prepare(request("/add", "GET"))
     assert site.raytx.notes() == []
     assert site.commit() == ["a"]

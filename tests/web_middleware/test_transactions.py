@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from databases.banks import sql
 from databases.stacks import Note
 from django_setup import model_of
-from raytx_web.lending.concurrency import turns
+from raytx_web.lending.concurrency import mutex
 from web_middleware.sites import (
     DJANGO_STACKS,
     ENGINE_STACKS,
@@ -233,7 +233,7 @@ def test_dispose_gather_and_a_cancelled_statement(site_of, stack):
 
 def test_the_sessions_of_one_task_do_not_wait_for_each_other(site_of, monkeypatch):
     """FastAPI runs dependencies and endpoints in any of its threads."""
-    monkeypatch.setattr(turns.TransactionTurns, "_wait", None)
+    monkeypatch.setattr(mutex.TransactionMutex, "_wait", None)
     site = site_of("fastapi psycopg")
 
     @site.app.post("/add")

@@ -26,7 +26,7 @@ from .lending.concurrency.app_tasks import lineage, plain_task, task_with_thread
 from .lending.concurrency.daemon_pool import DaemonPool
 from .lending.concurrency.greenlets import is_on
 from .lending.loan import LOAN, Loan
-from .lending.orms.sqlalchemy_connection import turns_of
+from .lending.orms.sqlalchemy_connection import mutex_of
 from .outer_sessions import sessions_among, without_outer_changes
 from .participant import Emit, Participant, Server
 from .reception import Reception
@@ -114,9 +114,9 @@ class AsgiEndpoint:
             await reply.write(Answer(Outcome.REFUSED, message).as_response(found.claim))
         elif shared := self._stalled_loop():
             busy = Answer(Outcome.CONFLICT, BLOCKED, _LOCK_TIMEOUT).as_response(found.claim)
-            async with shared.alone(found.lock_timeout_ms / 1_000) as has_turn:
+            async with shared.alone(found.lock_timeout_ms / 1_000) as is_alone:
                 await reply.write(
-                    await self._answer(app, scope, found, reply.emit) if has_turn else busy
+                    await self._answer(app, scope, found, reply.emit) if is_alone else busy
                 )
         else:
             await reply.write(await self._answer(app, scope, found, reply.emit))
@@ -180,7 +180,7 @@ class AsgiEndpoint:
         use_own_threads()
         response = await call_asgi(app, scope, request, budget)
         if response.is_success:
-            await turns_of(loan).await_stragglers()
+            await mutex_of(loan).await_stragglers()
         return response
 
     def _shared_loop(self) -> SharedLoop:
@@ -230,7 +230,7 @@ class _Front:
 
 
 class _TaskFactory:
-    """Notes which task of a flow's request has started which, so that they can take turns."""
+    """Notes which task of a flow's request has started which, so that they can run one by one."""
 
     def __init__(self, create: Callable[..., Any]) -> None:
         self._create = create

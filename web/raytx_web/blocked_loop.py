@@ -67,25 +67,25 @@ class SharedLoop:
 
     def wait_for(self, work: Future[Any], link: Link, loan: Loan | None = None) -> bool:
         """Wait in an envelope's thread. Return False if the link was closed to free the loop."""
-        has_turned = None
+        has_run = None
         asked_s = 0.0
         while not wait([work], _TICK_S).done:
             if not self.may_block():
                 continue
-            if has_turned is None or has_turned.is_set():
-                has_turned = threading.Event()
+            if has_run is None or has_run.is_set():
+                has_run = threading.Event()
                 asked_s = time.monotonic()
-                self.loop.call_soon_threadsafe(has_turned.set)
+                self.loop.call_soon_threadsafe(has_run.set)
             elif time.monotonic() - asked_s > STALL_S_MAX:
-                with link.turn():
-                    if self._may_be_cause(link, loan) and not has_turned.is_set():
+                with link.exclusive():
+                    if self._may_be_cause(link, loan) and not has_run.is_set():
                         self._give_way(link, loan)
                         return False
         return True
 
     @asynccontextmanager
     async def alone(self, wait_s: float) -> AsyncIterator[bool]:
-        """Surround an envelope and its reply. Yield whether its turn has come in time."""
+        """Surround an envelope and its reply. Yield whether it has got the lock in time."""
         try:
             async with asyncio.timeout(wait_s):
                 await self._queue.acquire()

@@ -208,7 +208,7 @@ class LaneSession(Protocol):
 
     connection: ServerConnection
     deferrables: Any = None
-    turn: jobs.LineTurn | None = None
+    permit: jobs.LinePermit | None = None
 
     def begin(
         self, ticket: int, identity: str, limits: Timeouts, isolation: str, /

@@ -20,7 +20,7 @@ QUIET_S: Final = 2.0
 # They also go on if one suspect takes this long, which may be waiting for them.
 ALONE_S_MAX: Final = 30.0
 # The next suspect waits longer, because its crash would put a slow but healthy one in quarantine.
-TURN_S_MAX: Final = 300.0
+TRIAL_S_MAX: Final = 300.0
 # After these replies, the step's handler has yet to run.
 _NOT_RUN: Final = (Status.WORKING, Status.DOUBTED, Status.NOT_SERVING)
 
@@ -43,9 +43,9 @@ class CrashTrials:
     def __init__(self, services: Collection[str]) -> None:
         self.is_over = not services
         self._unopened = set(services)
-        # The suspected steps of each transaction that has yet to finish its turn.
+        # The suspected steps of each transaction that has yet to finish its trial.
         self._suspects: dict[str, set[str]] = {}
-        self._turn = ""
+        self._on_trial = ""
         self._is_shared = False
         self._under_way: set[str] = set()
         self._held: list[_Held] = []
@@ -77,45 +77,45 @@ class CrashTrials:
     def note_replies(self, outcomes: Iterable[Handled]) -> None:
         for outcome in outcomes:
             reply = outcome.reply
-            if reply is None or reply.transaction != self._turn:
+            if reply is None or reply.transaction != self._on_trial:
                 continue
             if reply.status is not Status.WORKING:
                 self._under_way.discard(reply.step)
             if reply.status not in _NOT_RUN:
-                self._suspects[self._turn].discard(reply.step)
-        if self._turn and not self._suspects[self._turn]:
-            self._end_turn()
+                self._suspects[self._on_trial].discard(reply.step)
+        if self._on_trial and not self._suspects[self._on_trial]:
+            self._end_trial()
         else:
             self._advance()
 
     def _advance(self) -> None:
-        if not (self._unopened or self._turn):
-            self._begin_turn()
+        if not (self._unopened or self._on_trial):
+            self._begin_trial()
         self._release()
         if self._under_way or self.is_over:
             self._stop_waiting()
         elif self._is_serving and self._quiet is None:
-            self._quiet = self._later(QUIET_S, self._end_turn)
+            self._quiet = self._later(QUIET_S, self._end_trial)
 
-    def _begin_turn(self) -> None:
+    def _begin_trial(self) -> None:
         self.is_over = not self._suspects
         arrived = (held.work.command.transaction for held in self._held)
-        self._turn = next(filter(self._suspects.__contains__, arrived), "")
-        if self._turn:
-            self._limit = self._later(ALONE_S_MAX, self._share_turn)
+        self._on_trial = next(filter(self._suspects.__contains__, arrived), "")
+        if self._on_trial:
+            self._limit = self._later(ALONE_S_MAX, self._share_trial)
 
-    def _share_turn(self) -> None:
+    def _share_trial(self) -> None:
         self._is_shared = True
-        self._limit = self._later(TURN_S_MAX - ALONE_S_MAX, self._end_turn)
+        self._limit = self._later(TRIAL_S_MAX - ALONE_S_MAX, self._end_trial)
         self._advance()
 
-    def _end_turn(self) -> None:
-        if self._turn:
-            del self._suspects[self._turn]
+    def _end_trial(self) -> None:
+        if self._on_trial:
+            del self._suspects[self._on_trial]
         else:
             # The remaining suspects have ended, or will be retried only later.
             self._suspects.clear()
-        self._turn = ""
+        self._on_trial = ""
         self._is_shared = False
         self._under_way.clear()
         self._stop_waiting()
@@ -128,7 +128,7 @@ class CrashTrials:
         self._held = []
         for held in waiting:
             command = held.work.command
-            is_on_trial = command.transaction == self._turn
+            is_on_trial = command.transaction == self._on_trial
             may_share = self._is_shared and command.transaction not in self._suspects
             if not (self.is_over or is_on_trial or may_share or _runs_no_handler(command)):
                 self._held.append(held)

@@ -14,7 +14,7 @@ from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import NOT_CALLED, REPORT_AFTER_MS, UNASKED, Work
 from raytx.errors import ErrorCode
-from raytx.retry import AWAITS_TURN
+from raytx.retry import AWAITS_PERMIT
 from raytx.wire.messages import Command, Kind, Reply, Status
 
 FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
@@ -47,7 +47,7 @@ class RunningCall:
     command: Command
     # The result of the prepare, if this is a commit or rollback call.
     result: bytes | None
-    # How many calls have had their turn.
+    # How many calls have had their permit.
     begun: int = 0
     # See `Reply.is_set_aside`.
     is_set_aside: bool = False
@@ -199,7 +199,7 @@ class OutsideCalls:
             self._unreported.pop(key, None)
         if (is_limited or pending.is_set_aside) and not pending.begun:
             code = str(ErrorCode.OVERLOADED)
-            why = AWAITS_TURN
+            why = AWAITS_PERMIT
         else:
             code = ErrorCode.ABANDONED if pending.is_undone else ""
             why = ""

@@ -13,7 +13,7 @@ from raytx.retry import RetryPolicy
 
 # A step waits this much longer than the provider has asked, so that the retries spread out.
 BACKOFF: Final = RetryPolicy(backoff_ms=1_000, backoff_ms_max=60_000)
-# After this many rejections, a step's calls no longer go first, or they could use up every turn.
+# After this many rejections, a step's calls no longer go first, or they could use up every permit.
 # Nor does the step pause a service whose other calls succeed.
 REJECTIONS_MAX: Final = 3
 # The number of steps whose rejections are remembered.

@@ -28,10 +28,10 @@ RETRY_AFTER_MS = 100
 # A query that needs more CPU time than this is interrupted, because it holds up the batches.
 QUERY_S_MAX = 1.0
 # After queries have run for this long, a waiting batch runs before the next query.
-TURN_S = 0.005
+SLICE_S = 0.005
 # A snapshot has more queries than a plain call, so it gets a longer time slice. Otherwise it might
 # not finish while writes continue.
-SNAPSHOT_TURNS = 4
+SNAPSHOT_SLICES = 4
 # One call answers at most this many of a snapshot's queries, within about this time. The client
 # then asks for the rest, so that a snapshot neither fills the queue nor exceeds the call's timeout.
 PART_QUERIES_MAX = 1_000
@@ -150,10 +150,10 @@ class QueryServer:
         began_s = time.perf_counter()
         for count, call in enumerate(calls, 1):
             if call.snapshot is None:
-                self._answer_call(call, self._committed(), began_s + TURN_S)
+                self._answer_call(call, self._committed(), began_s + SLICE_S)
             else:
-                self._answer_snapshot(call, call.snapshot, began_s + SNAPSHOT_TURNS * TURN_S)
-            if time.perf_counter() >= began_s + TURN_S:
+                self._answer_snapshot(call, call.snapshot, began_s + SNAPSHOT_SLICES * SLICE_S)
+            if time.perf_counter() >= began_s + SLICE_S:
                 return count
         return len(calls)
 

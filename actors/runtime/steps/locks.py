@@ -42,7 +42,7 @@ INSERT: Final = 2
 # entry's limit by four, so that an entry whose runs are wasted waits instead.
 CHAIN_MAX: Final = 256
 # Within this period, all transactions of one shard count as older than those of the next shard.
-# Shards therefore take turns at a contended key with whole chains, not with single transactions.
+# Shards therefore alternate at a contended key with whole chains, not with single transactions.
 SLICE_MS: Final = 100
 
 LockKey = str | None

@@ -119,7 +119,7 @@ class LocalService:
         peer = f"{batch.sender}/{batch.incarnation}"
         self._pending.extend([Work(command, peer) for command in batch.commands])
 
-    def turn(self, wall_ms: int, now_ms: int) -> list[Mail]:
+    def run_round(self, wall_ms: int, now_ms: int) -> list[Mail]:
         works = self._pending
         self._pending = []
         outcomes = self._failed

@@ -17,7 +17,7 @@ from raytx.application.app_loop import as_running
 from raytx.lending.concurrency.daemon_pool import settle
 
 # A handler that has not given way after this time probably needs a lock of the other one.
-TURN_S_MAX: Final = 1.0
+SLICE_S_MAX: Final = 1.0
 
 
 class _Skipping(selectors.DefaultSelector):
@@ -52,7 +52,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         if executor is not HANDLER_THREADS:
             return super().run_in_executor(executor, func, *args)
         if self._overlaps:
-            return self.create_task(run_in_turns(partial(func, *args)))
+            return self.create_task(run_in_slices(partial(func, *args)))
         future = self.create_future()
         # As on its own thread, the handler sees no running loop.
         with as_running(None):
@@ -69,7 +69,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             return self.run_until_complete(work)
 
 
-async def run_in_turns[T](handler: Callable[[], T]) -> T:
+async def run_in_slices[T](handler: Callable[[], T]) -> T:
     """Let the plain handlers of a simulation overlap, in an order that every run repeats.
 
     Each handler has a thread, but only one thread runs at a time. It gives way at each
@@ -91,7 +91,7 @@ async def run_in_turns[T](handler: Callable[[], T]) -> T:
 
     threading.Thread(target=run, daemon=True).start()
     while True:
-        is_stopped = has_stopped.acquire(timeout=TURN_S_MAX)
+        is_stopped = has_stopped.acquire(timeout=SLICE_S_MAX)
         if outcome.done():
             return outcome.result()
         await asyncio.sleep(0)

@@ -12,8 +12,8 @@ from raytx.orchestrator.core.load.pacing import Pacer
 from raytx.orchestrator.core.policy import after_decision, bugs, deadlines
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.not_yet import (
+    note_permit,
     note_queue,
-    note_turn,
     note_wait,
     polls_since_ms,
     review_waits,
@@ -28,7 +28,7 @@ from raytx.wire.messages import Kind, Reply, Status
 from raytx.wire.reasons import Reason
 from raytx.wire.step_names import AT_TURNS, StepKind
 
-# The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
+# The longer a backlog is, the less often each of its steps is repeated while it awaits a permit.
 BACKLOG_REMINDERS_PER_S = 50
 
 
@@ -63,7 +63,7 @@ class Attempts:
         if reply.is_set_aside:
             self._set_aside(txn, progress)
             if reply.kind is Kind.PREPARE:
-                note_turn(txn, progress, self._call.wall_ms)
+                note_permit(txn, progress, self._call.wall_ms)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Record that the service is working on the step.
@@ -87,7 +87,7 @@ class Attempts:
             progress.excuse_attempt()
         # A step that polls on `NotYet` keeps the reason and the time limit of that wait.
         if _is_limited_prepare(reply) and polls_since_ms(txn, progress) is None:
-            note_turn(txn, progress, self._call.wall_ms)
+            note_permit(txn, progress, self._call.wall_ms)
             self._extend_deadline(txn, progress, remind_ms)
         progress.set_queued(is_queued=False)
         if reply.is_queued and reply.kind is Kind.PREPARE:

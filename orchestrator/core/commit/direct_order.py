@@ -27,12 +27,12 @@ from raytx.wire.step_names import StepKind
 
 @dataclass
 class _Database:
-    """The steps that take turns at one database. Each list has the next step at its end."""
+    """The steps that run in order at one database. Each list has the next step at its end."""
 
     seals: list[StepProgress] = field(default_factory=list)
     commits: list[StepProgress] = field(default_factory=list)
     undos: list[StepProgress] = field(default_factory=list)
-    # Those of `undos` whose turn has not come yet.
+    # Those of `undos` that are not due yet.
     later_undos: list[StepProgress] = field(default_factory=list)
 
     def take_due_undos(self) -> Iterator[StepProgress]:
@@ -90,8 +90,8 @@ class DirectQueues:
     def _queue_for(self, progress: StepProgress, kind: Kind) -> list[StepProgress]:
         database = self._databases[progress.step.service]
         if kind is Kind.COMMIT:
-            return database.commits if _takes_turns(progress, Direct.COMMIT) else self._commits
-        return database.undos if _takes_turns(progress, Direct.UNDO) else self._rollbacks
+            return database.commits if _is_ordered(progress, Direct.COMMIT) else self._commits
+        return database.undos if _is_ordered(progress, Direct.UNDO) else self._rollbacks
 
 
 def newest_undos(undos: Iterable[StepProgress]) -> list[StepProgress]:
@@ -112,7 +112,7 @@ def awaits_operator(txn: Transaction, rollback: StepProgress) -> bool:
         other.parked and _stage_of(other) > _stage_of(rollback)
         for other, kind in _fates(txn)
         if kind is Kind.ROLLBACK and other.step.service == rollback.step.service
-        if _takes_turns(other, Direct.UNDO)
+        if _is_ordered(other, Direct.UNDO)
     )
 
 
@@ -129,7 +129,7 @@ def _is_pending_commit(decided: Decided, progress: StepProgress) -> bool:
     if _is_seal(progress):
         return bool(decided.sealed) and _delays_others(progress)
     return (
-        _takes_turns(progress, Direct.COMMIT)
+        _is_ordered(progress, Direct.COMMIT)
         and fate_of(decided, progress.step.name, is_locking=False) is Kind.COMMIT
     )
 
@@ -158,7 +158,7 @@ def _is_seal(progress: StepProgress) -> bool:
     return progress.step.kind is StepKind.SEAL
 
 
-def _takes_turns(progress: StepProgress, handler: Direct) -> bool:
+def _is_ordered(progress: StepProgress, handler: Direct) -> bool:
     return _delays_others(progress) and _has(progress, handler)
 
 

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.locks.locking_steps import Executions, describe_locks, execution_of
 from raytx.orchestrator.core.policy import bugs, deadlines, failures, locks
 from raytx.orchestrator.core.state import views
-from raytx.orchestrator.core.state.not_yet import awaits_turn
+from raytx.orchestrator.core.state.not_yet import awaits_permit
 from raytx.orchestrator.core.state.snapshots import (
     first_failing,
     lock_facts,
@@ -81,7 +81,7 @@ class Votes:
         """Handle a reply that is no vote: the service is still working, or an attempt failed."""
         if reply.status is Status.WORKING:
             self._attempts.on_working(txn, progress, reply)
-            if awaits_turn(txn, progress):
+            if awaits_permit(txn, progress):
                 self._executions.give_way_if_stalled(txn)
         elif reply.attempt == progress.attempt:
             # Only the latest attempt's error counts, because replies can arrive out of order.
@@ -98,7 +98,7 @@ class Votes:
         # A locking step may wait at its service, for a lock or for an earlier step. That is no
         # failure, so its service is only reminded.
         is_waiting = not is_unanswered and (
-            progress.vote.is_out_of_turn or views.lock_wait(txn, progress)
+            progress.vote.is_out_of_order or views.lock_wait(txn, progress)
         )
         if is_waiting and self._held_keys.ends_overdue_wait(txn, progress):
             return

@@ -175,7 +175,7 @@ def _turned_away(txn: Transaction) -> StepFacts | None:
         if progress.is_turned_away and progress.phase is Phase.SENT:
             step = step_facts(txn, progress)
             # Once the provider is back, the handler may answer `NotYet`.
-            if not (step.is_polling or step.awaits_turn):
+            if not (step.is_polling or step.awaits_permit):
                 return step
     return None
 

@@ -88,7 +88,7 @@ class Capacity:
         """Return the flows that are refused as overloaded, each with its retry delay in ms.
 
         A flow that needs an unavailable service is not included, because it is refused with a
-        different code. Nor is a flow whose submits may wait for their turn.
+        different code. Nor is a flow whose submits may wait for admission.
         """
         return {
             flow: retry_after_ms(len(self._open))

@@ -92,7 +92,7 @@ class Executions:
         entry = execution.entries[progress.step.service]
         if entry[-1] is not progress:
             following = entry[progress.vote.position + 1]
-            if following.vote.is_out_of_turn:
+            if following.vote.is_out_of_order:
                 # The service could not run the following step before this one.
                 self._delivery.repeat(txn, following)
         if not progress.vote.after:
@@ -117,7 +117,7 @@ class Executions:
         execution = execution_of(txn)
         step = progress.step
         progress.note_answer()
-        progress.vote.is_out_of_turn = lock is None
+        progress.vote.is_out_of_order = lock is None
         self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
         self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
         if lock is not None:

@@ -21,7 +21,7 @@ def describe_step_wait(step: StepFacts) -> str:
     text = f"step {step.name!r} waited for {step.service}"
     if step.lock_wait is not None:
         return f"{text}: {describe_wait(step.lock_wait)}"
-    if step.awaits_turn:
+    if step.awaits_permit:
         return f"{text}, whose provider has a rate limit: allow more time, or submit less at once"
     if step.outside_calls and step.is_delay_simulated:
         return f"{text}, whose simulated faults delayed it"

@@ -67,7 +67,7 @@ COSTLY_RETRY_MS: Final = 6 * 3_600_000
 MISS_MS: Final = 10
 MISS_MS_MAX: Final = 1_000
 # Once a key is free, its waiters run in growing groups at this interval, until it is held again.
-TURN_MS: Final = 100
+DEQUEUE_GAP_MS: Final = 100
 GROUP_GROWTH: Final = 2
 # Waiters with holds on other shards get this lead, which avoids further deadlocks.
 LEAD_MS: Final = 50

@@ -4,7 +4,7 @@ A flow *rewinds* in two cases. Either costs it a charge, because its calls are r
 
 - It is the victim of a deadlock, and has no fallback; see `holds`.
 - It waits for a held key while others need its own holds. It then *steps aside*, and stays in the
-  key's queue until its turn comes or its time is up.
+  key's queue until it is dequeued or its time is up.
 
 However a victim frees its keys, it first lets its *heir*, the member that was waiting for it, queue
 for them. A newcomer would repeat the deadlock.
@@ -80,16 +80,16 @@ def on_wanted_hold(
 
 
 def after_stepping_aside(aside: AsideFacts | None, now_ms: int) -> PauseFlow | None:
-    """The rewind is logged. Without `aside`, the flow's turn has come in the meantime."""
+    """The rewind is logged. Without `aside`, the flow has been dequeued in the meantime."""
     due_ms = now_ms if aside is None else min(aside.wait.limits.final_ms, aside.timeout_ms)
     return PauseFlow(RuleName.STEP_ASIDE, max(due_ms - now_ms, 0)) if due_ms < NEVER_MS else None
 
 
-def on_turn_aside(aside: AsideFacts, turn: Dequeue) -> AbortOrder | ResumeFlow:
+def on_dequeue_aside(aside: AsideFacts, dequeue: Dequeue) -> AbortOrder | ResumeFlow:
     """The flow has no fallback, so a final refusal needs no replay, which would charge again."""
-    if turn.cause is RefusalCause.FINAL:
-        return _refuse(turn.rule, aside)
-    return ResumeFlow(turn.rule)
+    if dequeue.cause is RefusalCause.FINAL:
+        return _refuse(dequeue.rule, aside)
+    return ResumeFlow(dequeue.rule)
 
 
 def on_time_aside(aside: AsideFacts) -> AbortOrder | ParkOrder | ResumeFlow:

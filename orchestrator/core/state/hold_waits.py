@@ -115,7 +115,7 @@ class HoldState(msgspec.Struct, eq=False):
     is_holding: bool = False
     # The steps of the running part that have met holds, by name. This outlasts their executions.
     waits: dict[str, HoldWait] | None = None
-    # Set while a flow that gives up its holds waits for its turn, or for its heir.
+    # Set while a flow that gives up its holds waits to be dequeued, or waits for its heir.
     aside: Aside | None = None
     heir_wait: HeirWait | None = None
     # See `HolderWait.must_follow`.

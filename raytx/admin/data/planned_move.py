@@ -26,10 +26,10 @@ def check_nothing_lost(place: Place) -> None:
     losses = place.open_losses()
     if not losses and parked_by_loss(place):
         losses = place.losses()[-1:]
-    if turns := sum(loss.turns for loss in losses):
+    if commits := sum(loss.turns for loss in losses):
         raise DefiniteError(
             ErrorCode.STILL_OPEN,
-            f"--nothing-lost: raytx has counted {plural(turns, 'lost commit')}, so nothing was "
+            f"--nothing-lost: raytx has counted {plural(commits, 'lost commit')}, so nothing was "
             "changed: follow the advice of `raytx reconcile`",
         )
 

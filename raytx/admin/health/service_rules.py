@@ -28,7 +28,7 @@ from raytx.wire.step_names import OWN_SERVICE
 
 LOCK_WAIT_MS_MAX = 10_000
 # A shorter wait for a rate limit is the ordinary smoothing of a burst.
-TURN_WAIT_MS_MAX = 5_000
+PERMIT_WAIT_MS_MAX = 5_000
 _REFERENCE = "see docs/reference/hazards.md"
 
 
@@ -103,7 +103,7 @@ def hung_calls(observed: Observed) -> Iterator[Advice]:
 def rate_limits(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
         report = actor.rate_limit
-        if report.waited_ms + report.paused_ms < TURN_WAIT_MS_MAX:
+        if report.waited_ms + report.paused_ms < PERMIT_WAIT_MS_MAX:
             continue
         rate = report.calls_per_s
         paused_s = -(-report.paused_ms // 1_000)

@@ -32,7 +32,7 @@ from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.launch import app_path_of
 from raytx.deploy.record import POLL_S, RELOAD_S_MAX, still_reloading, wait_for_deployment
 from raytx.deploy.reloads.app_folder import choose_folder, refuse_other_app
-from raytx.deploy.reloads.reload_requests import reload_turn, request_here, wanted_code
+from raytx.deploy.reloads.reload_requests import reload_lock, request_here, wanted_code
 from raytx.errors import DefiniteError, ErrorCode, config_error, unreachable_error
 from raytx.patience import Patience
 from raytx.storage.place import DeploymentRecord, Place
@@ -128,7 +128,7 @@ class _Command:
         first = wait_for_deployment(self._place)
         _refuse_unless_reloadable(place, first)
         while True:
-            with reload_turn(place, self._progress):
+            with reload_lock(place, self._progress):
                 record = wait_for_deployment(place)
                 _refuse_unless_reloadable(place, record)
                 # Two rollbacks at once must not undo each other.

@@ -1,6 +1,6 @@
-"""How `raytx reload` commands take turns, and leave their requests for the supervisor.
+"""How `raytx reload` commands exclude each other, and leave their requests for the supervisor.
 
-The commands of one machine take turns through a lock. A request outlives a command that is
+The commands of one machine run one at a time, under a lock. A request outlives a command that is
 interrupted, and may come from another machine, so a command also waits until none is left.
 """
 
@@ -27,21 +27,21 @@ _CHECKING = ""
 
 
 @contextmanager
-def reload_turn(place: Place, progress: Callable[[str], None]) -> Iterator[None]:
+def reload_lock(place: Place, progress: Callable[[str], None]) -> Iterator[None]:
     """Wait until no reload is in progress, and make later ones wait; or raise E_CONFIG."""
     with directory_errors(place.path):
         folder = os.open(place.path / CODE_FOLDER, os.O_RDONLY)
 
-    def try_take_turn() -> bool:
+    def try_begin() -> bool:
         if not try_lock(folder):
             return False
         record = place.running()
         return not (record and _requested(place, record))
 
     try:
-        if not poll(try_take_turn, is_done=bool, wait_s=LOOK_S_MAX):
+        if not poll(try_begin, is_done=bool, wait_s=LOOK_S_MAX):
             progress("waiting for the reload that is in progress")
-            if not poll(try_take_turn, is_done=bool, wait_s=RELOAD_S_MAX, every_s=5 * POLL_S):
+            if not poll(try_begin, is_done=bool, wait_s=RELOAD_S_MAX, every_s=5 * POLL_S):
                 raise config_error(
                     f"another reload is still in progress after {RELOAD_S_MAX:.0f} s, so this one "
                     "has deployed nothing: see `raytx status`, and try again"
@@ -68,7 +68,7 @@ def reload_in_progress(place: Place, record: DeploymentRecord) -> str | None:
 
 
 def request_here(data_dir: Path, record: DeploymentRecord, digest: str) -> None:
-    """Ask the supervisor on this machine to deploy a copy. The caller has the turn."""
+    """Ask the supervisor on this machine to deploy a copy. The caller holds the lock."""
     draft = data_dir / CODE_FOLDER / f".{_WANTED}"
     try:
         with directory_errors(data_dir):

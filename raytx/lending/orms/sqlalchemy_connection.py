@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Final, Self
 
-from ..concurrency.turns import TransactionTurns
+from ..concurrency.mutex import TransactionMutex
 from ..drivers.proxies import AsyncDriver, CursorProxy, DriverBlock, Proxy
 from ..drivers.psycopg_names import TransactionStatus
 from ..loan import Loan
@@ -41,7 +41,7 @@ class LentConnection(Proxy):
     ) -> None:
         loan.current()
         super().__init__(real, loan=loan, borrower=Borrower(), autocommit=autocommit)
-        vars(self).update(_level="", _turns=turns_of(loan), _blocks=0, _is_in_session=bool)
+        vars(self).update(_level="", _mutex=mutex_of(loan), _blocks=0, _is_in_session=bool)
         vars(self).update(_only_reads=only_reads)
 
     def __getattr__(self, name: str) -> Any:
@@ -113,14 +113,14 @@ class LentConnection(Proxy):
         """Send nothing, because the garbage collector may call this during another statement."""
         self.loan.savepoints.abandon(self.borrower)
         self.loan.closed.append(self.borrower)
-        self._turns.forget(self.borrower)
+        self._mutex.forget(self.borrower)
 
     terminate = close
 
     def note_commit(self, is_in_session: Callable[[], bool]) -> None:
         """Keep the writes so far from any rollback that happens while `is_in_session` holds."""
         vars(self).update(_is_in_session=is_in_session)
-        with self.loan.link.turn():
+        with self.loan.link.exclusive():
             self.borrower.nested.pop(_SESSIONS_COMMIT, None)
             self.loan.current().begin_nested(self.borrower, _SESSIONS_COMMIT)
 
@@ -135,8 +135,8 @@ class LentConnection(Proxy):
     def begin_block(
         self, nested: str | None, *, isolation: str = "", readonly: bool = False, **_: object
     ) -> None:
-        self._turns.take(self.borrower)
-        with self.loan.link.turn():
+        self._mutex.take(self.borrower)
+        with self.loan.link.exclusive():
             self._check((isolation or self._level).replace("_", " "))
             if nested:
                 self.loan.current().begin_nested(self.borrower, nested)
@@ -151,7 +151,7 @@ class LentConnection(Proxy):
         loan = self.loan
         borrower = self.borrower
         if nested is None:
-            with loan.link.turn():
+            with loan.link.exclusive():
                 # PostgreSQL's COMMIT rolls a failed transaction back.
                 keeps = keeps and not loan.current().has_failed(borrower)
             if keeps:
@@ -159,7 +159,7 @@ class LentConnection(Proxy):
             else:
                 self.rollback()
         elif keeps or not loan.has_ended:
-            with loan.link.turn():
+            with loan.link.exclusive():
                 if keeps:
                     loan.current().commit(borrower, nested)
                 else:
@@ -183,8 +183,8 @@ class LentConnection(Proxy):
                 setattr(self, name, value)
 
     def _use(self) -> None:
-        self._turns.take(self.borrower)
-        with self.loan.link.turn():
+        self._mutex.take(self.borrower)
+        with self.loan.link.exclusive():
             self.loan.use(self.borrower)
 
     def _send(
@@ -201,8 +201,8 @@ class LentConnection(Proxy):
         effects = loan.effects_of(text)
         if self._only_reads and Effect.WRITES in effects and Effect.NESTS not in effects:
             loan.refuse(_OTHER_DATABASE)
-        self._turns.take(borrower, locks=Effect.LOCKS in effects)
-        with self._ending() if commits else loan.link.turn():
+        self._mutex.take(borrower, locks=Effect.LOCKS in effects)
+        with self._ending() if commits else loan.link.exclusive():
             savepoints = loan.current()
             self._check(self._level)
             if not commits and (vars(self).get("read_only") or vars(self).get("readonly")):
@@ -225,13 +225,13 @@ class LentConnection(Proxy):
 
     @contextmanager
     def _ending(self) -> Iterator[None]:
-        """Use the connection, and pass the turn on if that has ended the transaction."""
-        with self.loan.link.turn():
+        """Use the connection, and release the mutex if that has ended the transaction."""
+        with self.loan.link.exclusive():
             try:
                 yield
             finally:
                 if not self.borrower.is_open:
-                    self._turns.end(self.borrower)
+                    self._mutex.end(self.borrower)
 
     def _check(self, level: str) -> None:
         if self.loan.link.status() is TransactionStatus.IDLE:
@@ -272,14 +272,14 @@ class _ServerCursor(CursorProxy):
 
     def _fetch(self, name: str, /, *values: Any, **options: Any) -> Any:
         loan = self.connection.loan
-        with loan.link.turn():
+        with loan.link.exclusive():
             if loan.settings and name != "close" and not loan.has_ended:
                 loan.settings.enter(self.connection.borrower)
             return getattr(self._real, name)(*values, **options)
 
 
-def turns_of(loan: Loan) -> TransactionTurns:
+def mutex_of(loan: Loan) -> TransactionMutex:
     with _CREATING:
-        turns: TransactionTurns = loan.turns or TransactionTurns(loan)
-        loan.turns = turns
-    return turns
+        mutex: TransactionMutex = loan.mutex or TransactionMutex(loan)
+        loan.mutex = mutex
+    return mutex

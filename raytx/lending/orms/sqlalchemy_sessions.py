@@ -68,7 +68,7 @@ class JoinedSessions:
 
     def finish(self, _result: object, /) -> None:
         loan = self._loan
-        with loan.link.turn():
+        with loan.link.exclusive():
             if loan.plain is not None:
                 loan.savepoints.commit(loan.plain)
             is_named = isinstance(loan.link, EngineLink) and loan.link.is_named
@@ -84,7 +84,7 @@ class JoinedSessions:
     def close(self) -> None:
         """End the sessions, because a `scoped_session` would carry its objects into later steps."""
         # A task that the handler has left behind may be in the middle of a statement.
-        with self._loan.link.turn():
+        with self._loan.link.exclusive():
             used = self._used()
         for db in used:
             db.close()

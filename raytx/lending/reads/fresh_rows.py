@@ -83,7 +83,7 @@ def _repeat(read: OutsideRead, own: Any) -> Any:
         fresh.execute(read.text, read.parameters)
         return fresh
 
-    # Another thread may have written since `_means_the_same` had its turn.
+    # Another thread may have written since `_means_the_same` had the connection.
     return read.in_flow(lambda: None if _is_uncommitted(read) else read.try_on_lent(execute))
 
 

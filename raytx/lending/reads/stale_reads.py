@@ -109,12 +109,12 @@ class OutsideRead:
         """Call a function that uses the lent connection, unless that is unusable."""
         link = self.loan.link
 
-        def in_turn() -> T | None:
-            with link.turn():
+        def exclusively() -> T | None:
+            with link.exclusive():
                 is_usable = not self.loan.has_ended and link.status() is TransactionStatus.INTRANS
                 return ask() if is_usable else None
 
-        return link.call(in_turn) if link.can_call() else None
+        return link.call(exclusively) if link.can_call() else None
 
     def try_on_lent[T](self, query: Callable[[Any], T]) -> T | None:
         """Within `in_flow`, run a query that may fail, and leave the transaction as it was."""
@@ -192,7 +192,7 @@ class _ReadBesideHandler(_ReadOfHandler):
         loan = self.loan
         answer = Future[T | None]()
         has_begun = threading.Event()
-        in_turn = super().in_flow
+        exclusively = super().in_flow
 
         def unless_given_up() -> T | None:
             driver = loan.link.driver
@@ -207,16 +207,16 @@ class _ReadBesideHandler(_ReadOfHandler):
                 if driver:
                     driver.lock.release()
 
-        def wait_for_turn() -> None:
+        def wait_for_link() -> None:
             try:
-                answer.set_result(in_turn(unless_given_up))
+                answer.set_result(exclusively(unless_given_up))
             except Exception as error:  # noqa: BLE001 - the reader raises it
                 answer.set_exception(error)
             has_begun.set()
 
         if loan in _BLOCKED:
             return None
-        Context().run(threading.Thread(target=wait_for_turn, daemon=True).start)
+        Context().run(threading.Thread(target=wait_for_link, daemon=True).start)
         if not has_begun.wait(_BUSY_S_MAX):
             _BLOCKED.add(loan)
         return answer.result() if has_begun.is_set() else None

@@ -45,7 +45,7 @@ class Borrower:
         has_snapshot: whether the transaction would have a snapshot without raytx.
         has_sound_keys: whether no deferred key was violated before the transaction's first write.
         only_inserts: whether the transaction has changed no existing row.
-        is_overtaken: whether it has given up its turn, although it has writes or a snapshot.
+        is_overtaken: whether it has given up the mutex, although it has writes or a snapshot.
         queries: the transaction's statements, or None if any of them is more than a query.
         statements: all of its statements, or None if they are unknown or too many.
         origin: the stack of the first statement that was more than a query.

@@ -13,10 +13,10 @@ from raytx.storage.tables import LogChanges, ServiceChanges, SupersededError, Ta
 _BEGINNINGS_MAX = 64
 # Caches the contents that result from a tuple of initial entries, keyed by the tuple's `id`.
 # Thousands of simulated journals share the same initial entries.
-_beginnings: dict[int, tuple[tuple[Turn, ...], Contents]] = {}
+_beginnings: dict[int, tuple[tuple[JournalEntry, ...], Contents]] = {}
 
 
-class Turn(NamedTuple):
+class JournalEntry(NamedTuple):
     """One write transaction in a journal.
 
     `purged` is applied before `changes`. A new owner's first entry sets only `opened_in`, which
@@ -45,12 +45,12 @@ class Contents(ABC):
         if beginning:
             for name, table in vars(cls._of_beginning(beginning)).items():
                 setattr(contents, name, table.copy())
-        for turn in journal.entries[len(beginning) :]:
-            contents.apply(turn)
+        for entry in journal.entries[len(beginning) :]:
+            contents.apply(entry)
         return contents
 
-    def apply(self, turn: Turn) -> None:
-        purged, changes, run = turn
+    def apply(self, entry: JournalEntry) -> None:
+        purged, changes, run = entry
         if purged:
             self.forget(purged)
         if changes is not None:
@@ -69,15 +69,15 @@ class Contents(ABC):
         """Apply the changes of a write transaction, except for its meta values."""
 
     @classmethod
-    def _of_beginning(cls, turns: tuple[Turn, ...]) -> Contents:
-        if id(turns) not in _beginnings:
+    def _of_beginning(cls, entries: tuple[JournalEntry, ...]) -> Contents:
+        if id(entries) not in _beginnings:
             if len(_beginnings) >= _BEGINNINGS_MAX:
                 _beginnings.clear()
             contents = cls()
-            for turn in turns:
-                contents.apply(turn)
-            _beginnings[id(turns)] = turns, contents
-        _, contents = _beginnings[id(turns)]
+            for entry in entries:
+                contents.apply(entry)
+            _beginnings[id(entries)] = entries, contents
+        _, contents = _beginnings[id(entries)]
         return contents
 
 
@@ -95,7 +95,7 @@ class MemoryTables[C: Contents](Tables):
         self._changes: LogChanges | ServiceChanges | None = None
         self.epoch = journal.owner = journal.owner + 1
         # This entry syncs an earlier owner's writes before any reply can depend on them.
-        opening = Turn(opened_in=run)
+        opening = JournalEntry(opened_in=run)
         journal.commit(opening)
         self.contents.apply(opening)
         # The length of the journal after this owner's last commit.
@@ -111,9 +111,9 @@ class MemoryTables[C: Contents](Tables):
 
     def commit(self, *, sync: bool = True) -> None:
         self.confirm()
-        turn = Turn(self._purged, self._changes)
-        self._journal.commit(turn, sync=sync)
-        self.contents.apply(turn)
+        entry = JournalEntry(self._purged, self._changes)
+        self._journal.commit(entry, sync=sync)
+        self.contents.apply(entry)
         self._length = len(self._journal.entries)
         self._is_synced = sync
         self.rollback()

@@ -92,11 +92,11 @@ class AppTables(PostgresServiceTables):
         transaction.rollback()
         self._is_lent = transaction.connection.driver.closed
 
-    def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
+    def _send_write(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
         transaction = self._transaction
         self._transaction = None
         if transaction is None:
-            super()._send_turn(days, decisions, arguments)
+            super()._send_write(days, decisions, arguments)
             return
 
         def commit(connection: PostgresConnection) -> bool:
@@ -106,7 +106,7 @@ class AppTables(PostgresServiceTables):
             # the number itself. Competing claims still wait for this transaction.
             transaction.finish(
                 f"{self._own_settings}; DELETE FROM turns "  # noqa: S608 - numbers
-                f"WHERE store = {self._store.number} AND number = {self._turn + 1}"
+                f"WHERE store = {self._store.number} AND number = {self._last_write + 1}"
             )
             for day in days:
                 create_day(connection, self._store, day)

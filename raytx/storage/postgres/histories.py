@@ -140,50 +140,50 @@ def report_loss(
     connection: PostgresConnection,
     store: StoreEntry,
     history: int,
-    turns: tuple[int, int],
+    writes: tuple[int, int],
     decisions: int,
 ) -> int:
     """Record, log and return how many of an owner's synced commits the database lacks.
 
-    The owner held the store during `history`. `turns` are the numbers of the owner's last synced
+    The owner held the store during `history`. `writes` are the numbers of the owner's last synced
     commit and of its last commit, and `decisions` is the number of its decisions. The connection
     must be in a later history. The loss is written to the log file too, because a later failover
     could lose the database's record of it.
     """
-    synced, last = turns
+    synced, last = writes
     # Record no loss if the database is more than one commit ahead of this owner, because a
     # successor has then owned the store.
-    ((lost_turns, lost_decisions),) = connection.rows(
+    ((lost_writes, lost_decisions),) = connection.rows(
         "UPDATE losses SET lost_turns = greatest(lost_turns, ? - turn, 0), "
         "lost_decisions = greatest(lost_decisions, ? - decisions, 0) "
         "WHERE store = ? AND history = (SELECT min(floor) FROM histories WHERE floor > ?) "
         "AND turn <= ? RETURNING lost_turns, lost_decisions",
         [synced, decisions, store.number, history, last + 1],
     ) or [(0, 0)]
-    if lost_turns:
+    if lost_writes:
         log_event(
             "history_cut",
             level="CRITICAL",
             code=ErrorCode.STORE_REFUSED,
-            turns=lost_turns,
+            turns=lost_writes,
             decisions=lost_decisions,
             message=(
-                f"the database has lost the last {lost_turns} commits of {store.kind}: the "
+                f"the database has lost the last {lost_writes} commits of {store.kind}: the "
                 "database was replaced by a lagging standby or a backup"
             ),
         )
-    return int(lost_turns)
+    return int(lost_writes)
 
 
-def kept_turn(connection: PostgresConnection, history: int, owner: int) -> int | None:
+def kept_write(connection: PostgresConnection, history: int, owner: int) -> int | None:
     """Return the log's last commit that has outlasted `history`, if this owner has made it."""
-    turn: int | None = connection.value(
+    write_number: int | None = connection.value(
         "SELECT turn FROM losses l JOIN turns t ON (t.store, t.number) = (l.store, l.turn) "
         "WHERE l.store = 0 AND owner = ? "
         "AND history = (SELECT min(floor) FROM histories WHERE floor > ?)",
         [owner, history],
     )
-    return turn
+    return write_number
 
 
 def list_lost_orders(

@@ -16,7 +16,7 @@ from raytx.storage.log_rows import (
 from raytx.storage.postgres.connection import PostgresConnection, any_of, array
 from raytx.storage.postgres.days import days_of, unless_read
 from raytx.storage.postgres.expiry import Expiry
-from raytx.storage.postgres.histories import kept_turn, last_loss, list_lost_orders
+from raytx.storage.postgres.histories import kept_write, last_loss, list_lost_orders
 from raytx.storage.postgres.log_purge import LogPurge
 from raytx.storage.postgres.recent_orders import RecentOrders
 from raytx.storage.postgres.replica_identity import are_identified, identify_tables
@@ -71,7 +71,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             changes.meta.append((CUTS, [*cuts, cut][-CUTS_MAX:]))
         super().commit(sync=sync)
         keys = [key for _, key, *_ in changes.begun]
-        self._recent.add(self._turn, keys, [mark for (mark,) in changes.lost_orders])
+        self._recent.add(self._last_write, keys, [mark for (mark,) in changes.lost_orders])
 
     def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> LookedUp:
         of_keys = (
@@ -134,11 +134,11 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
     def _report_loss(self, connection: PostgresConnection) -> None:
         """Also list the lost orders, which no other process knows."""
         super()._report_loss(connection)
-        turn = kept_turn(connection, self._history, self._owner)
+        write_number = kept_write(connection, self._history, self._owner)
         deployment = str(self.meta(DEPLOYMENT_ID) or self.uuid)
-        keys, marks = self._recent.after(turn or 0)
+        keys, marks = self._recent.after(write_number or 0)
         marks += [key_mark(deployment, key) for key in keys]
-        is_complete = turn is not None and self._recent.has_all_after(turn)
+        is_complete = write_number is not None and self._recent.has_all_after(write_number)
         list_lost_orders(connection, self._history, marks, is_complete=is_complete)
 
     def _identify(self, connection: PostgresConnection) -> bool:

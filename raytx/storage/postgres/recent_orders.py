@@ -8,7 +8,7 @@ ORDERS_MAX: Final = 100_000
 
 
 class _Commit(NamedTuple):
-    turn: int
+    write_number: int
     keys: list[str]
     marks: list[str]
 
@@ -23,23 +23,23 @@ class RecentOrders:
     def __init__(self) -> None:
         self._commits: deque[_Commit] = deque()
         self._orders = 0
-        self._forgotten_turn = 0
+        self._forgotten_write = 0
 
-    def add(self, turn: int, keys: list[str], marks: list[str]) -> None:
-        commit = _Commit(turn, keys, marks)
+    def add(self, write_number: int, keys: list[str], marks: list[str]) -> None:
+        commit = _Commit(write_number, keys, marks)
         if commit.orders:
             self._commits.append(commit)
             self._orders += commit.orders
         while self._orders > ORDERS_MAX:
             oldest = self._commits.popleft()
             self._orders -= oldest.orders
-            self._forgotten_turn = oldest.turn
+            self._forgotten_write = oldest.write_number
 
-    def after(self, turn: int) -> tuple[list[str], list[str]]:
+    def after(self, write_number: int) -> tuple[list[str], list[str]]:
         """Return the keys and the marks of the later commits, as far as they are remembered."""
-        later = [commit for commit in self._commits if commit.turn > turn]
+        later = [commit for commit in self._commits if commit.write_number > write_number]
         keys = [key for commit in later for key in commit.keys]
         return keys, [mark for commit in later for mark in commit.marks]
 
-    def has_all_after(self, turn: int) -> bool:
-        return self._forgotten_turn <= turn
+    def has_all_after(self, write_number: int) -> bool:
+        return self._forgotten_write <= write_number

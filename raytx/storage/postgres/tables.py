@@ -99,7 +99,7 @@ SET enable_hashjoin = off; SET enable_mergejoin = off; SET max_parallel_workers_
 _WITH_LZ4: Final = """SELECT set_config(name, 'lz4', false) FROM pg_show_all_settings()
 WHERE name = 'default_toast_compression' AND 'lz4' = ANY(enumvals)"""
 _CLAIM_TYPES: Final = ["bigint"] * 5
-_LAST_TURN: Final = (
+_LAST_WRITE: Final = (
     f"SELECT number, owner, decisions, {PRESENT} FROM turns "
     "WHERE store = ? ORDER BY number DESC LIMIT 1"
 )
@@ -107,8 +107,8 @@ _COUNT_OPENING: Final = (
     "UPDATE catalog SET epoch = epoch + 1, run = ?, "
     "opens = CASE WHEN run = ? THEN opens + 1 ELSE 1 END WHERE store = ? RETURNING epoch, opens - 1"
 )
-_TAKE_TURN: Final = "INSERT INTO turns VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING"
-_HAS_TURN: Final = "SELECT true FROM turns WHERE store = ? AND number = ? AND owner = ?"
+_CLAIM_WRITE: Final = "INSERT INTO turns VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING"
+_HAS_WRITE: Final = "SELECT true FROM turns WHERE store = ? AND number = ? AND owner = ?"
 _SIZE: Final = (
     "SELECT COALESCE(sum(pg_total_relation_size(COALESCE(relid, to_regclass(name)))), 0)::bigint "
     "FROM string_to_table(?, ' ') name LEFT JOIN pg_partition_tree(to_regclass(name)) ON true"
@@ -140,8 +140,8 @@ class PostgresTables(Tables, PostgresSql):
         self._connection: PostgresConnection | None = None
         self._owner = secrets.randbits(63)
         # The last confirmed claim, the last synced one, and the number of decisions so far.
-        self._turn = 0
-        self._synced_turn = 0
+        self._last_write = 0
+        self._synced_write = 0
         self._decisions = 0
         # The number of rows written since the newest day began, and the value of that number when
         # the queries were last planned.
@@ -197,11 +197,11 @@ class PostgresTables(Tables, PostgresSql):
             self._written = 0
             self._planned = 0
         if sync := sync or bool(new_days):
-            self._send_turn(new_days, decisions, arguments)
+            self._send_write(new_days, decisions, arguments)
         else:
             self.rows(self._function.unsynced_call, [*self._claim(decisions), *arguments])
         self._decisions = decisions
-        self._count_turn(is_synced=sync)
+        self._count_write(is_synced=sync)
         self._meta.update(changes.meta)
         self.commit_ms.observe((time.perf_counter() - began_s) * 1_000)
         self._plan_again(changes)
@@ -212,18 +212,18 @@ class PostgresTables(Tables, PostgresSql):
             return
         # A synchronous commit also flushes all earlier commits, and waits for the standby.
         self.rows(self._function.call, [*self._claim(self._decisions), *self._function.no_changes])
-        self._count_turn()
+        self._count_write()
 
     @property
     def is_synced(self) -> bool:
-        return self._synced_turn == self._turn
+        return self._synced_write == self._last_write
 
     def rollback(self) -> None:
         self._changes = None
 
     def confirm(self) -> None:
-        own = [(self._turn, self._owner, self._decisions, self._history)]
-        if self.rows(_LAST_TURN, [self._store.number]) != own:
+        own = [(self._last_write, self._owner, self._decisions, self._history)]
+        if self.rows(_LAST_WRITE, [self._store.number]) != own:
             self._call(self._give_up)
         if time.monotonic() >= self._size_due_s:
             self._size_due_s = time.monotonic() + SIZE_EVERY_S
@@ -278,10 +278,10 @@ class PostgresTables(Tables, PostgresSql):
     def _decisions_in(self, changes: Any) -> int:  # noqa: ARG002 - for the log
         return 0
 
-    def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
+    def _send_write(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
         """Create the partitions for the given days, and commit the next write transaction."""
         for day in days:
-            self._run_turn(partial(create_day, store=self._store, day=day))
+            self._run_write(partial(create_day, store=self._store, day=day))
         self._send_call([*self._claim(decisions), *arguments])
 
     def _send_call(self, values: Sequence[Any]) -> None:
@@ -296,7 +296,7 @@ class PostgresTables(Tables, PostgresSql):
         self._store = store = find_store(catalog, self._url, self._kind)
         self.uuid = store.uuid
         self.prefix = store.prefix
-        self._function = TurnFunction(store.prefix, self._STATEMENTS)
+        self._function = WriteFunction(store.prefix, self._STATEMENTS)
         self._history = enter_history(connection)
         self._origin = connection.value(f"SELECT {ORIGIN}")
         if replaced := replaced_tables(connection, store, table_names(connection)):
@@ -304,11 +304,11 @@ class PostgresTables(Tables, PostgresSql):
                 f"tables were dropped or restored individually: {', '.join(replaced)}"
             )
         with connection.driver.transaction():
-            last_turn = SqlQuery(_LAST_TURN, [store.number])
+            last_write = SqlQuery(_LAST_WRITE, [store.number])
             ((self.epoch, self.restarts),), ((current,),), last = connection.together(
                 SqlQuery(_COUNT_OPENING, [run, run, store.number]),
                 SqlQuery("SELECT run FROM deployment"),
-                last_turn,
+                last_write,
             )
             if (of_start(current) if self._kind == LOG_KIND else current) not in ("", run):
                 raise DefiniteError(
@@ -317,17 +317,17 @@ class PostgresTables(Tables, PostgresSql):
                 )
             # If a predecessor had a write in progress, that write keeps its number and is visible
             # from here on.
-            turn, owner, decisions, _ = last[0] if last else (0, None, 0, None)
+            write_number, owner, decisions, _ = last[0] if last else (0, None, 0, None)
             while owner != self._owner:
-                claim = [store.number, turn + 1, self._owner, decisions]
-                _, last = connection.together(SqlQuery(_TAKE_TURN, claim), last_turn)
-                turn, owner, decisions, _ = last[0]
-            self._turn = turn
+                claim = [store.number, write_number + 1, self._owner, decisions]
+                _, last = connection.together(SqlQuery(_CLAIM_WRITE, claim), last_write)
+                write_number, owner, decisions, _ = last[0]
+            self._last_write = write_number
             self._decisions = decisions
             connection.script(self._function.definition)
         if self._kind == LOG_KIND:
             confirm_record(connection, run)
-        self._synced_turn = self._turn
+        self._synced_write = self._last_write
         self._read_meta(connection)
 
     def _read_meta(self, connection: PostgresConnection) -> None:
@@ -347,17 +347,17 @@ class PostgresTables(Tables, PostgresSql):
             self._planned = self._written
             self.rows("DISCARD PLANS")
 
-    def _count_turn(self, *, is_synced: bool = True) -> None:
-        self._turn += 1
+    def _count_write(self, *, is_synced: bool = True) -> None:
+        self._last_write += 1
         if is_synced:
-            self._synced_turn = self._turn
+            self._synced_write = self._last_write
 
     def _claim(self, decisions: int) -> list[int]:
         """The arguments of the SQL function `claim` for the next write transaction."""
-        return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
+        return [self._store.number, self._last_write + 1, self._owner, decisions, self._history]
 
     def _maintain(self, work: Callable[[PostgresConnection], object]) -> None:
-        """Like `_run_turn`, for work that can be put off; may raise `StoreRejectedError`."""
+        """Like `_run_write`, for work that can be put off; may raise `StoreRejectedError`."""
 
         def attempt(connection: PostgresConnection) -> None:
             try:
@@ -367,7 +367,7 @@ class PostgresTables(Tables, PostgresSql):
                     raise StoreRejectedError(_describe_rejection(error)) from error
                 raise
 
-        self._run_turn(attempt)
+        self._run_write(attempt)
 
     def _expire(self, work: Callable[[PostgresConnection], object]) -> None:
         """Delete expired rows, or keep them for now if the server rejects that."""
@@ -376,16 +376,16 @@ class PostgresTables(Tables, PostgresSql):
         except StoreRejectedError as error:
             log_event("purge_failed", level="WARNING", message=f"{self.name}: {error}")
 
-    def _run_turn(self, work: Callable[[PostgresConnection], object]) -> None:
-        """Run statements that `TurnFunction` does not have, in a separate write transaction."""
+    def _run_write(self, work: Callable[[PostgresConnection], object]) -> None:
+        """Run statements that `WriteFunction` does not have, in a separate write transaction."""
 
-        def turn(connection: PostgresConnection) -> None:
+        def transact(connection: PostgresConnection) -> None:
             with connection.driver.transaction():
                 if connection.value("SELECT claim(?, ?, ?, ?, ?)", self._claim(self._decisions)):
                     work(connection)
 
-        self._call(turn)
-        self._count_turn()
+        self._call(transact)
+        self._count_write()
         self._call(self._read_meta)
 
     def _call[T](self, work: Callable[[PostgresConnection], T]) -> T:
@@ -412,7 +412,7 @@ class PostgresTables(Tables, PostgresSql):
                 connection = self._connect()
                 if connection.value(f"SELECT {ORIGIN}") != self._origin:
                     self._give_up(connection)
-                if not self._finds_last_turn(connection):
+                if not self._finds_last_write(connection):
                     self._give_up(connection)
             try:
                 result = work(connection)
@@ -430,8 +430,10 @@ class PostgresTables(Tables, PostgresSql):
             raise
         return result
 
-    def _finds_last_turn(self, connection: PostgresConnection) -> bool:
-        return bool(connection.value(_HAS_TURN, [self._store.number, self._turn, self._owner]))
+    def _finds_last_write(self, connection: PostgresConnection) -> bool:
+        return bool(
+            connection.value(_HAS_WRITE, [self._store.number, self._last_write, self._owner])
+        )
 
     def _note(self, error: psycopg.Error) -> None:
         problem = _describe_rejection(error) if is_rejection(error) else describe(error)
@@ -443,11 +445,11 @@ class PostgresTables(Tables, PostgresSql):
 
     def _give_up(self, connection: PostgresConnection) -> NoReturn:
         """Stop this owner, because the store's latest claim is no longer this owner's."""
-        last = connection.value(_LAST_TURN, [self._store.number]) or 0
+        last = connection.value(_LAST_WRITE, [self._store.number]) or 0
         present = connection.rows(f"SELECT {PRESENT}, {ORIGIN}")
-        if last >= self._synced_turn and present == [(self._history, self._origin)]:
+        if last >= self._synced_write and present == [(self._history, self._origin)]:
             reason = f"a successor has taken it over from epoch {self.epoch}"
-            if last < self._turn:
+            if last < self._last_write:
                 reason = "the database has crashed, so a successor must redo the unsynced commits"
         else:
             enter_history(connection, self._history)
@@ -462,8 +464,8 @@ class PostgresTables(Tables, PostgresSql):
 
     def _report_loss(self, connection: PostgresConnection) -> None:
         """Tell a later history what it lacks of this owner's commits."""
-        turns = self._synced_turn, self._turn
-        report_loss(connection, self._store, self._history, turns, self._decisions)
+        writes = self._synced_write, self._last_write
+        report_loss(connection, self._store, self._history, writes, self._decisions)
 
     def _connect(self) -> PostgresConnection:
         self._connection = connection = PostgresConnection(
@@ -519,7 +521,7 @@ def _text_of(write: Write) -> str:
     return text_by_verb[write.verb]
 
 
-class TurnFunction:
+class WriteFunction:
     """The SQL function that performs one write transaction: a claim, then each list of changes.
 
     Each column of a list is passed as one array, so any number of rows takes one round trip. The

@@ -273,7 +273,7 @@ class ContractHarness:
         self._participant.arrive(
             encode(CommandBatch(SCHEMA_VERSION, "shard", "1", [self._command(m) for m in messages]))
         )
-        return self._turn()
+        return self._run_round()
 
     def answer(self, keys: Iterable[tuple[str, str]]) -> list[Reply]:
         """Let the pending external calls answer, even if their transaction was rolled back."""
@@ -284,7 +284,7 @@ class ContractHarness:
             self._checks.check_attributes(
                 f"the asynchronous part of {step}", step, request=None, sent=self.sent
             )
-        return self._turn()
+        return self._run_round()
 
     @property
     def waits(self) -> list[tuple[str, str]]:
@@ -391,8 +391,8 @@ class ContractHarness:
         own = held.get(message.step or message.sample.operation)
         return len(held) if own is None else own.position
 
-    def _turn(self) -> list[Reply]:
-        mails = self._participant.turn(first_ms(), 0)
+    def _run_round(self) -> list[Reply]:
+        mails = self._participant.run_round(first_ms(), 0)
         if self._database is not None and self._is_stale:
             self._cells = self._database.cells(self._ignored)
             self._is_stale = False

@@ -383,8 +383,8 @@ def put(service, key, value):
 
 
 class KeepsRefused(LocalService):
-    def turn(self, wall_ms, now_ms):
-        mails = super().turn(wall_ms, now_ms)
+    def run_round(self, wall_ms, now_ms):
+        mails = super().run_round(wall_ms, now_ms)
         if any(row.code == "SHORT" for row in rows_of(self)):
             put(self, "held", b"\x07")
         return mails
@@ -399,11 +399,11 @@ class AppliesLateAnswers(LocalService):
 
 
 class AnswersRepeatsOtherwise(LocalService):
-    def turn(self, wall_ms, now_ms):
+    def run_round(self, wall_ms, now_ms):
         self._committed = {
             (row.transaction, row.step) for row in rows_of(self) if row.state is RowState.COMMITTED
         }
-        return super().turn(wall_ms, now_ms)
+        return super().run_round(wall_ms, now_ms)
 
     def _mail(self, outcomes, now_ms):
         return super()._mail([self._changed(outcome) for outcome in outcomes], now_ms)

@@ -137,16 +137,16 @@ on_postgres = pytest.mark.parametrize("servers", ["plain_role"], indirect=True)
 def raytx_test(servers, monkeypatch):
     monkeypatch.setattr(flows, "HASH_SEEDS", ())
     monkeypatch.setattr("tempfile.tempdir", str(servers["schema"]))
-    turns = run_all._turns
+    chunks = run_all._chunks
 
     def first_round(plan, results):
         """End the test after a fixed amount of work, however busy the machine is."""
-        for turn in turns(plan, results):
-            yield turn
+        for chunk in chunks(plan, results):
+            yield chunk
             if not any(sampled.first_round for sampled in results.sampled.values()):
                 return
 
-    monkeypatch.setattr(run_all, "_turns", first_round)
+    monkeypatch.setattr(run_all, "_chunks", first_round)
 
     def run(app, **options):
         monkeypatch.setitem(sys.modules, "boats_app", module := ModuleType("boats_app"))

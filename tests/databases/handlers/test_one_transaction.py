@@ -19,7 +19,7 @@ from django_setup import set_up_django
 from hazard_modes import check_refusal
 from raytx import Abort, DjangoService, Refused
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
-from raytx.lending.concurrency import turns
+from raytx.lending.concurrency import mutex
 
 NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))".format
 TENANT = "SET LOCAL my.tenant = 'X'"
@@ -188,7 +188,7 @@ def test_a_task_that_only_delays_its_step_is_named(tasks, monkeypatch, is_detach
     async def work(_):
         return asyncio.create_task(notify(), context=Context() if is_detached else None)
 
-    monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 600)
+    monkeypatch.setattr(mutex, "STRAGGLER_S_MAX", 600)
     task = tasks.run(work)
     task.get_loop().call_soon_threadsafe(task.cancel)
     assert ["notify" in one for one in tasks.shared.warnings] == ([] if is_detached else [True])
@@ -222,7 +222,7 @@ def test_many_idle_writers_overlap_unless_that_would_change_their_result(
 
     sql(url, "CREATE TABLE counts AS SELECT 0 AS n")
     for limit, seconds in (("IDLE_S_MAX", 600), ("QUEUE_S_MAX", 0)):
-        monkeypatch.setattr(turns, limit, seconds)
+        monkeypatch.setattr(mutex, limit, seconds)
     meetings = []
     tasks.run(work)
     assert (tasks.commit(), len(meetings)) == (list(rows), runs)

@@ -31,7 +31,7 @@ def test_a_server_may_refuse_to_show_its_write_ahead_log(postgres, state):
         for function in ("pg_current_wal_lsn", "pg_current_wal_flush_lsn"):
             connection.execute(REFUSED.format(name=function, state=state))
     with Stores(url) as stores:
-        written = stores.open(Log).turn()
+        written = stores.open(Log).write()
         assert Log.stored(stores) == [written]
     assert [one for one in examine_database(url) if one.health == "bad"] == []
 

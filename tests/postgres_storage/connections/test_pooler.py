@@ -71,7 +71,7 @@ def test_every_entry_point_refuses_a_shared_session(pooler, postgres_url, tmp_pa
 def test_session_mode_works_up_to_the_last_session_of_the_pool(pooler):
     with pooler(pool_mode="session", default_pool_size=3) as url, Stores(url) as stores:
         for kind in (Log, Service):
-            written = stores.open(kind).turn()
+            written = stores.open(kind).write()
             assert kind.stored(stores) == [written]
         assert examine_database(url)[0].health == "ok"
         assert stores.rows("SHOW application_name") == [("raytx/reader",)]

@@ -219,15 +219,15 @@ def place(proxy):
 def test_a_write_on_a_silent_connection_is_stored_once(proxy, place, kind, is_delivered):
     owner = kind(place)
     with closing(owner.tables):
-        written = [owner.turn()]
+        written = [owner.write()]
         link = proxy.links[-1]
         link.trigger = b"a marked write"
         link.passes_trigger = is_delivered
-        written.append(result_of(partial(owner.turn, payload=link.trigger)))
+        written.append(result_of(partial(owner.write, payload=link.trigger)))
         assert link.trigger is None
         link.resume()
         until(lambda: link.is_closed)
-        written.append(owner.turn())
+        written.append(owner.write())
         with borrowed(place.url) as connection:
             assert kind.stored(connection) == written
 

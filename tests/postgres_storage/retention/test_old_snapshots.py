@@ -79,7 +79,7 @@ def test_an_upgrade_replaces_the_claim_of_an_earlier_release(log):
         assert log.store.tables.value(source) == current
 
 
-def test_old_turns_are_deleted_even_after_a_deletion_was_missed(log):
+def test_old_claims_are_deleted_even_after_a_deletion_was_missed(log):
     tables = log.store.tables
     ((store, owner, history),) = tables.rows(
         "SELECT store, owner, floor FROM turns, histories ORDER BY number DESC LIMIT 1"

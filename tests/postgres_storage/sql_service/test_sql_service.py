@@ -307,7 +307,7 @@ def test_a_service_survives_connections_cut_at_any_byte(database, postgres):
     done = []
     ends = Counter()
 
-    def turn():
+    def write():
         numbers = [len(done), len(done) + 1]
         # Some batches also create the partition for a new day.
         assert owner.run(*[work(one, day=one // 30) for one in numbers]) == [YES, YES]
@@ -315,14 +315,14 @@ def test_a_service_survives_connections_cut_at_any_byte(database, postgres):
 
     with proxy_before(postgres) as proxy:
         owner = database.open(database.data.replace(str(postgres.directory), proxy.directory))
-        turn()
+        write()
         draw = random.Random(1)
         for direction, at_commit in itertools.islice(itertools.cycle(PLACES_OF_CUTS), CUTS):
-            size = proxy.measure(turn)[direction]
+            size = proxy.measure(write)[direction]
             proxy.cut_after(direction, size - draw.randint(1, 10 if at_commit else size))
             while proxy.plan:
                 before = owner.service.calls
-                turn()
+                write()
             ends[direction, at_commit, owner.service.calls > before + 2] += 1
     assert ends[TO_SERVER, True, True] > 0
     assert ends[TO_CLIENT, True, False] > 0

@@ -56,7 +56,7 @@ def test_a_standby_is_checked_and_audited_and_its_loss_is_reported(postgres_inst
             assert "this server is a standby" in str(examine_database(on_standby))
             assert "audit ok" in raytx("audit", "--data", on_standby).stdout
             primary.hold_replication()
-            log.turn()
+            log.write()
             primary.stop()
             assert problems(examine_database(url)) == {"database": "bad"}
             assert "the database is unavailable" in overview(stores.place)

@@ -50,10 +50,10 @@ def cut_somewhere(proxy, sizes, draw):
     proxy.cut_after(direction, draw.randint(0, sizes[direction]))
 
 
-def cut_turns(stores, proxy, kind, cuts):
+def cut_writes(stores, proxy, kind, cuts):
     owner = stores.open(kind, proxy.place)
     draw = random.Random(kind.__name__)
-    done = [owner.turn()]
+    done = [owner.write()]
     commit = owner.tables.commit
     sizes = []
 
@@ -68,7 +68,7 @@ def cut_turns(stores, proxy, kind, cuts):
     # Cut only commits here. The other tests also cut reads.
     owner.tables.commit = cut_commit
     while proxy.cuts < cuts:
-        done.append(owner.turn())
+        done.append(owner.write())
     assert kind.stored(stores) == done
 
 
@@ -81,7 +81,7 @@ def test_a_store_survives_connections_cut_at_random_bytes(stores, proxy, kind):
         "'BEGIN INSERT INTO repeats VALUES (NEW.number); RETURN NEW; END'"
     )
     stores.rows("CREATE TRIGGER note AFTER UPDATE ON turns FOR EACH ROW EXECUTE FUNCTION note()")
-    cut_turns(stores, proxy, kind, CUTS)
+    cut_writes(stores, proxy, kind, CUTS)
     found = len(stores.rows("TABLE repeats"))
     print(f"{kind.__name__}: {CUTS} cuts, {found} found committed, {CUTS - found} sent again")  # noqa: T201 - for `pytest -s`
     assert CUTS // 10 < found < CUTS - CUTS // 10
@@ -92,10 +92,10 @@ def test_a_store_survives_connections_cut_while_daily_tables_are_created(stores,
     owner = stores.open(kind, proxy.place)
     draw = random.Random(2)
     done = []
-    sizes = proxy.measure(lambda: done.append(owner.turn()))
+    sizes = proxy.measure(lambda: done.append(owner.write()))
     while proxy.cuts < 10:
         cut_somewhere(proxy, sizes, draw)
-        done.append(owner.turn(day=len(done)))
+        done.append(owner.write(day=len(done)))
     assert kind.stored(stores) == done
     assert len(stores.rows("TABLE days")) == len(done)
 
@@ -108,24 +108,24 @@ def test_a_store_survives_connections_cut_while_it_is_opened(stores, proxy, kind
     while proxy.cuts < 15:
         cut_somewhere(proxy, sizes, draw)
         try:
-            done.append(stores.open(kind, proxy.place).turn())
+            done.append(stores.open(kind, proxy.place).write())
         except StoreUnavailableError:
             refused += 1
-    done.append(stores.open(kind).turn())
+    done.append(stores.open(kind).write())
     assert refused
     assert kind.stored(stores) == done
 
 
-def take_over(stores, kind, turns=1):
+def take_over(stores, kind, writes=1):
     first = stores.open(kind)
-    done = [first.turn()]
+    done = [first.write()]
     second = stores.open(kind)
-    for _ in range(turns):
+    for _ in range(writes):
         second.tables.write(LogChanges() if kind is Log else ServiceChanges())
         second.tables.commit()
     with pytest.raises(SupersededError, match="a successor"):
-        first.turn()
-    done.append(second.turn())
+        first.write()
+    done.append(second.write())
     assert kind.stored(stores) == done
     assert stores.losses() == []
 
@@ -135,7 +135,7 @@ def test_a_superseded_owner_cannot_write(stores, kind):
 
 
 def test_a_superseded_owner_stays_fenced_after_its_claim_was_deleted(stores, kind):
-    take_over(stores, kind, turns=1_000)
+    take_over(stores, kind, writes=1_000)
     assert stores.rows("SELECT min(number) FROM turns") == [(500,)]
 
 
@@ -155,13 +155,13 @@ def test_a_store_can_be_taken_over_while_its_owner_writes(stores, kind):
     def write():
         with suppress(SupersededError):
             while len(done) < 20_000:
-                done.append(first.turn())
+                done.append(first.write())
                 writes.set()
 
     with ThreadPoolExecutor(1) as pool:
         writing = pool.submit(write)
         assert writes.wait(WAIT_S)
-        last = stores.open(kind).turn()
+        last = stores.open(kind).write()
         writing.result()
     assert len(done) < 20_000
     assert kind.stored(stores) == [*done, last]
@@ -174,8 +174,8 @@ def test_the_test_with_two_owners_detects_a_missing_claim(stores, kind):
 
 
 def test_the_test_with_cut_connections_detects_a_missing_claim(stores, proxy, kind, monkeypatch):
-    monkeypatch.setattr(PostgresTables, "_finds_last_turn", lambda *_: True)
+    monkeypatch.setattr(PostgresTables, "_finds_last_write", lambda *_: True)
     monkeypatch.setattr(f"{PostgresTables.__module__}.is_rejection", lambda _: False)
     stores.rows(NO_CLAIM)
     with pytest.raises((StoreError, StaleMemoryError), match="duplicate key"):
-        cut_turns(stores, proxy, kind, CUTS)
+        cut_writes(stores, proxy, kind, CUTS)

@@ -5,7 +5,7 @@ from postgres_storage.owners import Service, Stores
 
 def test_a_long_request_is_compressed_with_lz4(postgres):
     with Stores(f"{postgres.url}&schema=compressed") as stores:
-        stores.open(Service).turn(payload=b"line " * 10_000)
+        stores.open(Service).write(payload=b"line " * 10_000)
         assert stores.rows("SHOW default_toast_compression") == [("pglz",)]
         assert stores.rows("SELECT pg_column_compression(request) FROM s1_stock_ledger") == [
             ("lz4",)

@@ -72,16 +72,16 @@ class Running:
         self.stores = stores
         self.log = stores.open(Log)
         self.service = stores.open(Service)
-        self.kept = {Log: [self.log.turn()], Service: [self.service.turn()]}
+        self.kept = {Log: [self.log.write()], Service: [self.service.write()]}
 
     def work(self):
         """Run five write transactions with three decisions."""
         for owner in (self.log, self.service, self.log, self.service, self.log):
-            owner.turn()
+            owner.write()
 
     def assert_replaced(self):
         """Check that both owners exit, their epoch is fenced, and their successors continue."""
-        for call in (self.service.turn, self.log.tables.confirm):
+        for call in (self.service.write, self.log.tables.confirm):
             with pytest.raises(SupersededError, match="restarted or replaced"):
                 call()
         self.assert_successors_continue()
@@ -94,7 +94,7 @@ class Running:
         log = self.stores.open(Log)
         assert log.epoch > floor > self.log.epoch, "an epoch is given twice"
         for kind, owner in ((Log, log), (Service, service)):
-            last = owner.turn()
+            last = owner.write()
             assert kind.stored(self.stores) == [*self.kept[kind], last]
 
 
@@ -103,7 +103,7 @@ def test_owners_wait_for_a_server_restart_and_lose_nothing(servers_and_stores, i
     primary, _, stores = servers_and_stores
     running = Running(stores)
     primary.stop()
-    waiting = in_thread(running.log.turn)
+    waiting = in_thread(running.log.write)
     until(lambda: "connection" in running.log.tables.waiting_for)
     with pytest.raises(StoreUnavailableError):
         stores.open(Service)
@@ -119,7 +119,7 @@ def test_a_synchronous_standby_has_every_confirmed_write(servers_and_stores, in_
     standby.follow(primary, synchronous=True)
     running = Running(stores)
     primary.hold_replication()
-    waiting = in_thread(running.log.turn)
+    waiting = in_thread(running.log.write)
     primary.wait_for(f"SELECT true {FROM_WAITING_BACKENDS}")
     # The server reports a cancelled wait as a success, with a warning.
     cancelled_pid = primary.sql(f"SELECT pid, pg_cancel_backend(pid) {FROM_WAITING_BACKENDS}")
@@ -177,7 +177,7 @@ def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
     """Its next write might commit a step whose decision the log has lost."""
     running = Running(stores)
     restore = dump(stores)
-    running.log.turn()
+    running.log.write()
     restore()
     running.assert_replaced()
     assert stores.losses() == [Loss(turns=1, decisions=1, is_counted=True)]
@@ -271,7 +271,7 @@ def test_a_table_that_was_restored_alone_is_refused(stores, table):
 def test_a_table_may_be_rewritten(stores):
     Running(stores)
     stores.rows("VACUUM FULL s1_stock_state")
-    stores.open(Service).turn()
+    stores.open(Service).write()
 
 
 @pytest.mark.slow
@@ -287,10 +287,10 @@ def test_owners_wait_for_free_disk_space(pristine, in_thread):
             large = random.Random(1).randbytes(30_000)
             owners = {Log: running.log, Service: running.service}
             fill(disk)
-            waiting = {kind: in_thread(one.turn, payload=large) for kind, one in owners.items()}
+            waiting = {kind: in_thread(one.write, payload=large) for kind, one in owners.items()}
             until(lambda: all("No space" in one.tables.waiting_for for one in owners.values()))
             (disk / "filler").unlink()
-            for kind, turn in waiting.items():
-                last = turn.result(WAIT_S)
+            for kind, write in waiting.items():
+                last = write.result(WAIT_S)
                 assert kind.stored(stores) == [*running.kept[kind], last]
             assert stores.losses() == []

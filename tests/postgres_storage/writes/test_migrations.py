@@ -42,7 +42,7 @@ def stores(postgres_url):
     with Stores(postgres_url) as found:
         found.owners = found.open(Log), found.open(Service)
         for owner, day in itertools.product(found.owners, (0, 1)):
-            owner.turn(day)
+            owner.write(day)
         found.layout = found.rows(_LAYOUT)
         found.digests = digests(found)
         downgrade(found)
@@ -167,7 +167,7 @@ def test_every_table_and_partition_gets_the_identity_that_a_publication_needs(st
         else:
             reader.rows("SELECT * FROM records")
         log = stores.open(Log)
-        log.turn(day=2)
+        log.write(day=2)
         assert (("records_20231114",) in stores.rows(unidentified)) is is_read
     if is_read:
         log.store.purge(NOW, 1)
@@ -179,7 +179,7 @@ def test_an_upgrade_fences_running_owners_and_reports_no_loss(stores) -> None:
     stores.place.open_service("new", "run").close()
     for owner in stores.owners:
         with pytest.raises(SupersededError):
-            owner.turn(day=2)
+            owner.write(day=2)
     assert stores.losses() == []
     assert len(Log.stored(stores)) == 2
 

@@ -36,7 +36,7 @@ def test_a_rejected_write_waits_and_says_why(stores, kind, table, monkeypatch):
     owner = stores.open(kind)
     forbid(stores, f"INSERT ON {table}")
     with ThreadPoolExecutor(1) as pool:
-        writing = pool.submit(owner.turn)
+        writing = pool.submit(owner.write)
         until(lambda: writing.done() or "forbidden by policy" in owner.tables.waiting_for)
         stores.rows(ALLOW)
         assert [writing.result()] == kind.stored(stores)
@@ -46,12 +46,12 @@ def test_a_rejected_purge_does_not_stop_the_log(stores):
     log = stores.open(Log)
     forbid(stores, "DELETE ON acts")
     assert log.store.purge(NOW, 10) == 0
-    assert [log.turn()] == Log.stored(stores)
+    assert [log.write()] == Log.stored(stores)
 
 
 def test_a_rejected_state_migration_is_refused(stores):
     service = stores.open(Service)
-    txn = service.turn()
+    txn = service.write()
     forbid(stores, "DELETE ON s1_stock_state")
     with pytest.raises(DefiniteError, match="forbidden by policy"):
         service.tables.replace_state(lambda: iter(()), ("state_migrations", "[]"))

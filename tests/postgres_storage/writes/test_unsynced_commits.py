@@ -60,7 +60,7 @@ def test_an_owner_exits_when_a_crash_has_lost_its_commits(server, stores, call, 
 def test_without_the_check_of_new_connections_an_owner_reads_an_old_value(
     server, stores, monkeypatch
 ):
-    monkeypatch.setattr(PostgresTables, "_finds_last_turn", lambda *_: True)
+    monkeypatch.setattr(PostgresTables, "_finds_last_write", lambda *_: True)
     assert number_in(lose_second_commit(server, stores)) == 1
 
 

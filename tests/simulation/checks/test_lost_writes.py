@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raytx.actors.shop.examples import sample_order
-from raytx.storage.memory.tables import Turn
+from raytx.storage.memory.tables import JournalEntry
 from raytx.testing import Options, given
 from raytx.testing.simulation.clusters.cluster import LOSS_SCOPES, SimulatedCluster
 from raytx.testing.simulation.schedule import at_rest
@@ -88,7 +88,7 @@ def test_a_log_that_cannot_be_replayed_is_a_finding() -> None:
     cluster.boot()
     cluster.start("log")
     cluster.run_until(cluster.now_ms + 20)
-    cluster.stores.log_journal.commit(Turn(purged=(["never begun"], [])))
+    cluster.stores.log_journal.commit(JournalEntry(purged=(["never begun"], [])))
     with pytest.raises(ViolationError, match="'never begun' had been deleted"):
         at_rest(cluster)
     cluster.stop()
@@ -96,5 +96,7 @@ def test_a_log_that_cannot_be_replayed_is_a_finding() -> None:
 
 def test_a_service_stores_the_epochs_of_all_partitions_with_its_first_vote() -> None:
     cluster = given(app).submitted("place_order", sample_order(0)).expect("COMMITTED")._cluster
-    changes = [turn.changes for turn in cluster.stores.journals["shipping"].entries if turn.changes]
+    changes = [
+        entry.changes for entry in cluster.stores.journals["shipping"].entries if entry.changes
+    ]
     assert [len(one.epochs) for one in changes if one.epochs] == [PARTITIONS]

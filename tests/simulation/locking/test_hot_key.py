@@ -34,11 +34,11 @@ from raytx.wire.log_messages import AppendResult, AppendStatus
 from raytx.wire.messages import OutcomeStatus, SubmitRequest
 from raytx.wire.records import Decided
 
-TURN_MS = 20
+SLICE_MS = 20
 # The number of orders that arrive at once, enough to form a queue.
 BURST = 80
 # The ticks between bursts, which gives 200 orders per second.
-PAUSE_TURNS = 20
+PAUSE_SLICES = 20
 ORDERS = 800
 # The stock of the hot SKU. Demand is four times as high.
 STOCK = 100
@@ -104,7 +104,7 @@ class Shop:
             },
         )
         while self.core.open_count:
-            self.turn()
+            self.run_slice()
 
     def place(self, number: int) -> None:
         hot = number % 2 == 0
@@ -134,11 +134,11 @@ class Shop:
             },
         )
 
-    def turn(self) -> None:
+    def run_slice(self) -> None:
         """Advance 20 ms: deliver sent messages, make appends durable, and run due work."""
         effects = self.pending
         self.pending = Effects()
-        self.now_ms += TURN_MS
+        self.now_ms += SLICE_MS
         for service, commands in effects.commands.items():
             self.queues[service].extend(Work(command, "shard-0") for command in commands)
         for service in self.queues:
@@ -188,12 +188,12 @@ def trade(inventory: Inventory | None = None, order: Order = finish_first) -> Sh
     for first in range(0, ORDERS, BURST):
         for number in range(first, first + BURST):
             shop.place(number)
-        for _ in range(PAUSE_TURNS):
-            shop.turn()
-    for _ in range(40_000 // TURN_MS):
+        for _ in range(PAUSE_SLICES):
+            shop.run_slice()
+    for _ in range(40_000 // SLICE_MS):
         if not shop.core.open_count:
             break
-        shop.turn()
+        shop.run_slice()
     return shop
 
 
@@ -250,7 +250,7 @@ def test_many_orders_compete_for_one_sku(occurred) -> None:
     hot = [t for t in shop.orders.values() if t.hot]
     assert sum(t.code == "OUT_OF_STOCK" for t in hot) > ORDERS // 5, "then it was no contention"
     assert sum(t.code == "INSUFFICIENT_FUNDS" for t in hot) > 0, "nothing was ever given back"
-    assert slowest(hot) <= slowest(t for t in shop.orders.values() if not t.hot) + TURN_MS
+    assert slowest(hot) <= slowest(t for t in shop.orders.values() if not t.hot) + SLICE_MS
     occurred("hot_key")
 
 

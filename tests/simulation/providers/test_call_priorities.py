@@ -170,7 +170,7 @@ def test_the_checker_finds_starved_work_without_a_caller() -> None:
     renewal = ("renewal", "charge")
     served.note_wait(renewal, 0, has_caller=False)
     for number in range(21):
-        served.note_turn((str(number), "charge"), 1_000 * number, has_caller=True)
+        served.note_permit((str(number), "charge"), 1_000 * number, has_caller=True)
     assert served.end_wait(renewal, 21_000, 0).startswith("starved renewal charge")
 
 

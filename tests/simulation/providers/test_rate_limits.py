@@ -226,7 +226,7 @@ def test_an_order_that_times_out_in_the_queue_never_reaches_the_provider() -> No
 
 
 @pytest.mark.slow
-def test_lasting_overload_does_not_waste_the_turns_on_orders_about_to_time_out() -> None:
+def test_lasting_overload_does_not_waste_the_permits_on_orders_about_to_time_out() -> None:
     scenario = given(app_of(Gateway(RateLimit(4))))
     for number in range(120):
         options = {"after": timedelta(seconds=number / 4), "deadline_ms": 3_000}

@@ -161,7 +161,7 @@ def blocks(pipe: Path, _cases: list[Case]) -> None:
 
 @pytest.mark.slow
 def test_an_interrupted_search_unwinds_a_blocked_worker(tmp_path) -> None:
-    def turns():
+    def chunks():
         yield Search(partial(blocks, pipe), Case(0)), 1
         pipe.read_text()
         raise KeyboardInterrupt
@@ -169,11 +169,11 @@ def test_an_interrupted_search_unwinds_a_blocked_worker(tmp_path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with patch.object(search, "IN_PROCESS", 0), pytest.raises(KeyboardInterrupt):
-        list(run_searches(turns(), workers=2))
+        list(run_searches(chunks(), workers=2))
     assert (tmp_path / "unwound").exists()
 
 
-def test_every_search_gets_a_turn_however_short_the_time() -> None:
+def test_every_search_gets_a_chunk_however_short_the_time() -> None:
     searches = [Search(partial(run_cases, made_up), Case(0)) for _ in range(3)]
     assert list(run_searches(search.by_time(searches, minutes=0))) == searches
 

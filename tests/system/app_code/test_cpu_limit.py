@@ -127,23 +127,23 @@ def test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit,
             work()
         work()
 
-    def set_and_lose_turn(depth: int, own=sys.setrecursionlimit) -> None:
+    def set_and_lose_cpu(depth: int, own=sys.setrecursionlimit) -> None:
         own(depth)
         sys.setrecursionlimit = own
         time.sleep(0.05)
 
     for _ in range(10):
-        monkeypatch.setattr(sys, "setrecursionlimit", set_and_lose_turn)
+        monkeypatch.setattr(sys, "setrecursionlimit", set_and_lose_cpu)
         with pytest.raises(TookTooLongError):
             limit.call(SECONDS, work)
 
 
 def test_a_recursion_is_stopped_although_its_first_interruption_had_no_frames(limit, monkeypatch):
-    def call_and_lose_turn(function, own=limit._call_soon) -> None:
+    def call_and_lose_cpu(function, own=limit._call_soon) -> None:
         own(function)
         time.sleep(0.05)
 
-    monkeypatch.setattr(limit, "_call_soon", call_and_lose_turn)
+    monkeypatch.setattr(limit, "_call_soon", call_and_lose_cpu)
     test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit, monkeypatch)
 
 

@@ -169,9 +169,9 @@ def test_a_program_exits_although_its_deployment_is_gone(tmp_path: Path, monkeyp
 
 
 @pytest.mark.parametrize("keeper", [True, False], ids=["brought up", "embedded"])
-@pytest.mark.parametrize("turns", range(12))
+@pytest.mark.parametrize("iterations", range(12))
 def test_close_returns_at_any_point_of_a_reconnection(
-    deploy: Callable[..., SmallDeployment], keeper: bool, turns: int
+    deploy: Callable[..., SmallDeployment], keeper: bool, iterations: int
 ) -> None:
     deployment = deploy()
     client = connect(deployment.directory.path)
@@ -179,10 +179,10 @@ def test_close_returns_at_any_point_of_a_reconnection(
     connection: Any = client._connection
     loop, submitted, reached, closing = connection._loop, *(threading.Event() for _ in range(3))
 
-    def turn(left: int) -> None:
+    def iterate(left: int) -> None:
         submitted.wait()
         if left:
-            loop.call_soon(turn, left - 1)
+            loop.call_soon(iterate, left - 1)
         else:
             reached.set()
             closing.wait()
@@ -193,7 +193,7 @@ def test_close_returns_at_any_point_of_a_reconnection(
         return future.result()
 
     connection.run = run
-    loop.call_soon_threadsafe(turn, turns)
+    loop.call_soon_threadsafe(iterate, iterations)
     again = deploy(keeper=keeper)
     handle = client.submit("open_books", BOOKS)
     submitted.set()

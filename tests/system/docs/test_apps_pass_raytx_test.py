@@ -55,8 +55,8 @@ from itertools import islice
 from raytx.cli.main import cli
 from raytx.testing import run_all
 
-turns = run_all._turns
-run_all._turns = lambda plan, results: islice(turns(plan, results), 4 * len(results.tested))
+chunks = run_all._chunks
+run_all._chunks = lambda plan, results: islice(chunks(plan, results), 4 * len(results.tested))
 run_all._run_required = lambda plan, path, results: None
 run_all.BATCH = 1
 cli()

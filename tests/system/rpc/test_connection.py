@@ -144,7 +144,7 @@ def test_direct_connections_work_on_the_event_loop_of_actors_and_clients(here):
     assert uvloop.run(echoed(b"x", here=here)) == b"x"
 
 
-async def turns(number=20):
+async def iterate_loop(number=20):
     for _ in range(number):
         await asyncio.sleep(0.001)
 
@@ -391,11 +391,11 @@ async def test_a_silent_peer_is_disconnected(endpoint, monkeypatch):
 
 async def test_unauthenticated_connections_are_limited_and_do_not_block_valid_ones(endpoint):
     crowd = [await connected(endpoint) for _ in range(UNAUTHENTICATED_MAX)]
-    await turns()
+    await iterate_loop()
     assert endpoint.unauthenticated == UNAUTHENTICATED_MAX
     assert await refused(endpoint, b"") == "crowd"
     crowd[0][2].close()
-    await turns()
+    await iterate_loop()
     address, reader, writer = await connected(endpoint)
     writer.write(
         frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token))
@@ -442,7 +442,7 @@ async def test_an_impostor_at_an_actors_address_gets_no_token(monkeypatch):
     plane = SocketTransport(ray)
     assert await plane("log", "echo").call(b"x") == b"x"
     assert ray.calls == ["endpoint", "echo"]
-    await turns()
+    await iterate_loop()
     assert b"".join(heard) == b""
     server.close()
     await server.wait_closed()

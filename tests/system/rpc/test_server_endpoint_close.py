@@ -11,8 +11,8 @@ from raytx.rpc.framing import ADDRESSES
 from raytx.rpc.server import Endpoint, this_host
 
 
-@pytest.mark.parametrize("turns", range(5))
-async def test_a_connection_that_arrives_during_close_is_closed(turns, monkeypatch):
+@pytest.mark.parametrize("iterations", range(5))
+async def test_a_connection_that_arrives_during_close_is_closed(iterations, monkeypatch):
     accepted = []
     accept = socket.socket.accept
 
@@ -26,7 +26,7 @@ async def test_a_connection_that_arrives_during_close_is_closed(turns, monkeypat
     address = ADDRESSES.decode(await endpoint.address(this_host()))
     with socket.socket(socket.AF_UNIX) as client:
         client.connect(address.path)
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         await endpoint.close()
     assert [one for one in accepted if one.fileno() >= 0] == []

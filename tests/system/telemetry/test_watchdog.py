@@ -110,10 +110,10 @@ async def test_many_jobs_and_idle_time_do_not_trigger_the_watchdog() -> None:
 
 
 async def test_a_job_that_raises_counts_as_finished() -> None:
-    turns = ProgressCounter()
-    with pytest.raises(OSError, match="gone"), turns:
+    counter = ProgressCounter()
+    with pytest.raises(OSError, match="gone"), counter:
         raise OSError("gone")
-    assert turns.progress() is None
+    assert counter.progress() is None
 
 
 async def test_a_stalled_job_on_the_event_loop_is_named() -> None:
@@ -334,7 +334,7 @@ async def test_a_long_batch_with_progress_does_not_trigger_the_watchdog(
             replies += msgspec.msgpack.decode(answer, type=ReplyBatch).replies
     # Without WORKING replies, a shard would assume that the message was lost.
     assert {reply.status for reply in replies} == {Status.YES, Status.WORKING}
-    assert not ends.reported, "one turn of two seconds, each message a progress"
+    assert not ends.reported, "one round of two seconds, each message a progress"
     await host.close()
 
 

@@ -228,8 +228,8 @@ async def test_wounds_reach_a_new_owner_that_has_sent_no_command_yet(old_shard) 
     assert called == ["log", "shard-1", "log", "shard-0", "shard-0"]
 
 
-@pytest.mark.parametrize("turns", range(1, 8))
-async def test_an_inquiry_that_is_cancelled_leaves_no_coroutine_unawaited(turns: int) -> None:
+@pytest.mark.parametrize("iterations", range(1, 8))
+async def test_an_inquiry_that_is_cancelled_leaves_no_coroutine_unawaited(iterations: int) -> None:
     """A service that stops cancels all of its tasks, including those that have not begun."""
 
     async def call(payload):
@@ -241,7 +241,7 @@ async def test_an_inquiry_that_is_cancelled_leaves_no_coroutine_unawaited(turns:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         asyncio.ensure_future(owners.ask_holders([inquiry(0)]))  # noqa: RUF006
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         assert all(map(asyncio.Task.cancel, tasks))

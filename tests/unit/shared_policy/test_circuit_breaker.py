@@ -24,10 +24,10 @@ class Watched:
     """A breaker, and the changes that it reported."""
 
     def __init__(self, policy: BreakerPolicy = POLICY) -> None:
-        self.turns: list[tuple[bool, str]] = []
+        self.changes: list[tuple[bool, str]] = []
         self.breaker = Breaker(
             policy,
-            lambda breaker, why: self.turns.append((breaker.state is BreakerState.OPEN, why)),
+            lambda breaker, why: self.changes.append((breaker.state is BreakerState.OPEN, why)),
         )
 
     @property
@@ -57,14 +57,14 @@ def test_the_breaker_opens_when_several_transactions_time_out_without_any_answer
     assert watched.breaker.cause == Cause.SILENT
     assert watched.breaker.since_ms == 4_000
     assert watched.breaker.last_error == "no answer"
-    assert [opened for opened, _ in watched.turns] == [True]
+    assert [opened for opened, _ in watched.changes] == [True]
 
 
 def test_timeouts_of_one_transaction_do_not_open_the_breaker() -> None:
     watched = Watched()
     watched.silence(transactions=2, until_ms=60_000)
     watched.errors(transactions=2, until_ms=60_000)
-    assert not watched.turns
+    assert not watched.changes
 
 
 @pytest.mark.parametrize("word", ["on_good_answer", "on_sign_of_life"])
@@ -75,7 +75,7 @@ def test_a_slow_service_that_answers_does_not_open_the_breaker(word: str) -> Non
         # One answer every four seconds keeps the breaker closed.
         if second % 4 == 3:
             getattr(watched.breaker, word)(second * 1_000 + 500)
-    assert not watched.turns
+    assert not watched.changes
 
 
 def test_the_breaker_opens_when_nearly_all_answers_in_several_batches_are_errors() -> None:
@@ -94,7 +94,7 @@ def test_three_failures_in_four_answers_do_not_open_the_breaker() -> None:
             watched.breaker.on_not_serving(f"t{number}", "E_SERVICE_ERROR", number * 10)
         else:
             watched.breaker.on_good_answer(number * 10)
-    assert not watched.turns
+    assert not watched.changes
 
 
 def test_acknowledged_commits_do_not_offset_failing_prepares() -> None:
@@ -118,14 +118,14 @@ def test_failures_of_an_earlier_window_are_forgotten() -> None:
     # No single window contains failures of three transactions.
     for number in range(20):
         watched.breaker.on_not_serving(f"t{number}", "E_SERVICE_ERROR", number * WINDOW_MS // 2)
-    assert not watched.turns
+    assert not watched.changes
 
 
 def test_setting_failures_to_zero_disables_the_breaker() -> None:
     watched = Watched(BreakerPolicy(failures=0))
     watched.silence(transactions=100, until_ms=60_000)
     watched.errors(transactions=100, until_ms=60_000)
-    assert not watched.turns
+    assert not watched.changes
     assert watched.breaker.may_send(0, finishing=False)
     assert watched.breaker.may_begin(0)
 
@@ -177,7 +177,7 @@ def test_any_answer_closes_the_breaker_of_a_silent_service(word: str) -> None:
     watched = Watched()
     watched.silence()
     getattr(watched.breaker, word)(9_000)
-    assert watched.turns[-1] == (
+    assert watched.changes[-1] == (
         False,
         "the service is answering again; the breaker was open for 5000 ms",
     )
@@ -294,7 +294,7 @@ def test_a_service_that_answers_everything_never_opens_the_breaker(
     schedule = Schedule(waiting, min(waiting, finishing))
     for _ in range(seconds):
         schedule.second("good")
-    assert not schedule.watched.turns
+    assert not schedule.watched.changes
 
 
 def test_a_good_answer_after_the_window_ends_the_counting() -> None:
@@ -315,7 +315,7 @@ def test_the_breaker_opens_at_four_failures_for_each_good_answer(errors: int, op
     watched.breaker.on_not_serving("last", "E_DISK", 10 + WINDOW_MS_MIN)
     assert watched.is_open == opens
     assert watched.breaker.last_error == "E_DISK"
-    assert [why.split()[:3] for _, why in watched.turns] == [["8", "of", "10"]] * opens
+    assert [why.split()[:3] for _, why in watched.changes] == [["8", "of", "10"]] * opens
 
 
 @pytest.mark.parametrize("finishing", [False, True])
@@ -331,7 +331,7 @@ def test_each_interval_begins_on_time_and_allows_the_same_number_of_probes(finis
     assert [sum(breaker.may_begin(ms) for _ in range(9)) for ms in times] == sent
     breaker.on_sign_of_life(20_000)
     assert breaker.since_ms == 20_000
-    assert "16000" in watched.turns[-1][1].split()
+    assert "16000" in watched.changes[-1][1].split()
 
 
 def test_a_reply_that_the_service_is_not_serving_ends_its_silence() -> None:

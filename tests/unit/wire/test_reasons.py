@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy import subflows
 from raytx.orchestrator.core.policy.verdicts import RuleName
-from raytx.retry import AWAITS_TURN, PROVIDER_IS_DOWN
+from raytx.retry import AWAITS_PERMIT, PROVIDER_IS_DOWN
 from raytx.shared_policy import tries
 from raytx.wire import reasons
 from raytx.wire.messages import (
@@ -40,7 +40,9 @@ ABORTS = {
 }
 PARKINGS = [
     Parked.run_again("t", 1),
-    Parked.wait("t", "pay", 1, reason=AWAITS_TURN, service="cards", reason_code=Reason.RATE_LIMIT),
+    Parked.wait(
+        "t", "pay", 1, reason=AWAITS_PERMIT, service="cards", reason_code=Reason.RATE_LIMIT
+    ),
     Parked.wait("t", "pay", 1, reason="in review", service="cards"),
     Parked.park(
         "t", "", 1, code="E_SERVICE_ERROR", message="step 'pay' failed at a: no", failed_step="pay"

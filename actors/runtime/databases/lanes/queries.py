@@ -50,7 +50,7 @@ class QueryPool:
 
         self._waiting += len(queries)
         try:
-            # A large call queues only a few queries at a time, so that other calls get their turn.
+            # A large call queues only a few queries at a time, so that other calls are not held up.
             await asyncio.gather(*(work() for _ in queries[: self._share]))
         finally:
             self._waiting -= len(queries)

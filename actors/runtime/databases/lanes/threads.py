@@ -282,7 +282,7 @@ class ThreadedDatabase:
                 self._send(lane, job, done)
         else:
             self._rest(thread)
-            self._turn_away(lane, self._as_wait(thread, failure))
+            self._reject(lane, self._as_wait(thread, failure))
 
     def _as_wait(self, thread: ConnectionThread, failure: Failure) -> Failure:
         """Let a flow whose login has failed wait for a connection, if there is hope of one."""
@@ -290,7 +290,7 @@ class ThreadedDatabase:
             return failure._replace(cause=FailureCause.NO_ROOM)
         return failure._replace(cause=FailureCause.NO_LOGIN) if self._connected() else failure
 
-    def _turn_away(self, lane: int, failure: Failure) -> None:
+    def _reject(self, lane: int, failure: Failure) -> None:
         (_, done), *later = self._logins.pop(lane).waiting
         if failure.cause is FailureCause.NO_ROOM and not self._connected():
             self._queries.close_idle()
@@ -351,7 +351,7 @@ class ThreadedDatabase:
         awaited = {login.thread.lane: lane for lane, login in self._logins.items()}
         for lane in queued:
             if isinstance(lane, DatabaseLane) and lane in awaited:
-                self._turn_away(awaited[lane], _QUEUED)
+                self._reject(awaited[lane], _QUEUED)
             elif lane is not self._testing:
                 self._shortages += 1
                 self._queries.close_idle()

@@ -47,7 +47,7 @@ class PlainConnection:
 
     def send[T](self, method: Callable[..., T], /, *values: Any, **options: Any) -> T:
         loan = self._loan
-        with loan.link.turn():
+        with loan.link.exclusive():
             if loan.is_sending:
                 return method(*values, **options)
             self._is_idle = False
@@ -99,7 +99,7 @@ class PlainConnection:
         loan = self._loan
         if loan.plain is None or self._blocks:
             raise UnsupportedCodeError(f"an atomic block {MUST_NOT_END}")
-        with loan.link.turn():
+        with loan.link.exclusive():
             loan.current().claim_step(loan.plain)
             try:
                 end(loan.plain)

@@ -34,7 +34,7 @@ from raytx.lending.drivers.driver_errors import unwrapped
 from raytx.lending.engine_links import EngineLink
 from raytx.lending.link import PsycopgLink
 from raytx.lending.loan import HAS_RETURNED, LOAN, Loan
-from raytx.lending.orms.sqlalchemy_connection import LentConnection, turns_of
+from raytx.lending.orms.sqlalchemy_connection import LentConnection, mutex_of
 from raytx.lending.orms.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
 from raytx.lending.savepoints.app_savepoints import SharedSavepoints
 from raytx.lending.watched_threads import WATCHED
@@ -97,7 +97,7 @@ class StepSessions(JoinedSessions):
         if not (isinstance(own, Connection) and own.closed):
             self._commit(own, result)
         if is_async and not self._loan.is_query:
-            await_only(turns_of(self._loan).await_stragglers())
+            await_only(mutex_of(self._loan).await_stragglers())
         return result
 
     def note_commit(self, session: Session) -> None:
@@ -155,7 +155,7 @@ class StepSessions(JoinedSessions):
         has_written = False
         has_changes = False
         if borrower and not (loan.has_ended or sys.exception()):
-            with loan.link.turn():
+            with loan.link.exclusive():
                 has_written = loan.savepoints.has_written(borrower)
                 has_changes = has_written and loan.savepoints.has_changes(borrower)
         type(session).close(session)

@@ -182,10 +182,10 @@ class Seal(Wire, frozen=True, tag=True):
         return self.commits and self.receipt.execution > 0
 
 
-class LineTurn(Wire, frozen=True):
+class LinePermit(Wire, frozen=True):
     """Lets a transaction take its snapshot as soon as those with these tickets have committed.
 
-    They must have had a `LineTurn` too. A dialect may ignore this, which only costs reruns.
+    They must have had a `LinePermit` too. A dialect may ignore this, which only costs reruns.
     """
 
     follows: tuple[int, ...]
@@ -202,7 +202,7 @@ class Begin(Wire, frozen=True, tag=True):
         suspended: the result of `Suspend`, if the earlier steps ran on another lane.
         seal: the `Run.seal` of `first`.
         only_connects: whether the step is a query, which opens a transaction of its own.
-        turn: set if the flow has stood in one of the `RerunLines`.
+        permit: set if the flow has stood in one of the `RerunLines`.
     """
 
     ticket: int
@@ -214,7 +214,7 @@ class Begin(Wire, frozen=True, tag=True):
     suspended: bytes = b""
     seal: Seal | None = None
     only_connects: bool = False
-    turn: LineTurn | None = None
+    permit: LinePermit | None = None
 
     def then(self, result: object) -> Run | None:
         """Return the job of the first step, unless the core must see this result first."""

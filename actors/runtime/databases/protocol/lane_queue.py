@@ -4,7 +4,7 @@ The oldest flow goes first, with these exceptions:
 
 - Work without a caller gets only one in `SHARE` lanes that come free while others are waiting, and
   always leaves as large a share of all lanes to those others.
-- A flow that has lost a serialization conflict first waits for its turn; see `RerunLines`.
+- A flow that has lost a serialization conflict first waits for its permit; see `RerunLines`.
 - If it keeps losing, has lost much work, or its calls keep being replaced, it runs *alone*.
   The flows that one such loser has kept out go before the next.
 - A flow that one more crash would put in quarantine runs alone too, so that the crash is its own.

@@ -3,7 +3,7 @@
 Waiting for a row does not help above READ COMMITTED, because the waiter's snapshot is older than
 the holder's commit. If all losers ran again at once, all but one would lose again. So they stand in
 a *line*, and each begins when the one before it commits. The server itself makes it wait for that
-COMMIT, so the turn changes hands without a round trip; see `jobs.LineTurn`.
+COMMIT, so the permit changes hands without a round trip; see `jobs.LinePermit`.
 
 A new flow joins a quick line at once if it is among the `LikelyLosers`. Any other costs at most one
 lost run: its own, or that of the rerun which it has overtaken.
@@ -25,13 +25,13 @@ from typing import Final, NamedTuple
 
 from raytx.actors.runtime.databases.protocol.crowds import SHARE, STUCK_MS
 from raytx.actors.runtime.databases.protocol.entries import LineName, SqlEntry
-from raytx.actors.runtime.databases.protocol.jobs import FailureCause, LineTurn
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause, LinePermit
 from raytx.actors.runtime.databases.protocol.likely_losers import LikelyLosers
 from raytx.shared_policy import services as rules
 from raytx.shared_policy.services import Losses
 
 # A rerun that has taken this long keeps nobody waiting, because its call may hang.
-TURN_MS_MAX: Final = 5_000
+PERMIT_MS_MAX: Final = 5_000
 # A row counts as slow if somebody waits for a holder that has been running for this long.
 SLOW_MS: Final = 100
 # After this many successes, a line tries two reruns at once. On one row, that costs a run.
@@ -58,23 +58,23 @@ class _Loss(NamedTuple):
     lost: Losses
 
 
-class _Turn(NamedTuple):
+class _Permit(NamedTuple):
     since_ms: int
-    # The line's `wins` when the turn began, including those that it has waited for.
+    # The line's `wins` when the permit was given, including those that it has waited for.
     wins_before: int
 
 
 @dataclass(eq=False)
 class _Line:
-    turn_ms_max: int
+    permit_ms_max: int
     with_caller: _Heap = field(default_factory=list)
     without_caller: _Heap = field(default_factory=list)
-    turns: dict[SqlEntry, _Turn] = field(default_factory=dict)
+    permits: dict[SqlEntry, _Permit] = field(default_factory=dict)
     width: int = 1
     wins: int = 0
     taken: int = 0
     probe_after: int = PROBE_AFTER
-    # What the turns have lost since they last won easily, and how many since the latest win.
+    # What the reruns have lost since they last won easily, and how many since the latest win.
     lost: Losses = field(default_factory=Losses)
     lost_since_win: int = 0
 
@@ -87,7 +87,7 @@ class _Line:
         heappush(heap, (entry.age, entry.ticket, entry))
 
     def take(self) -> SqlEntry:
-        """Remove the oldest flow with a caller, but leave the others one in `SHARE` turns."""
+        """Remove the oldest flow with a caller, but leave the others one in `SHARE` permits."""
         self.taken += 1
         is_due = self.taken % SHARE == 0 or not self.with_caller
         heap = self.without_caller if is_due and self.without_caller else self.with_caller
@@ -111,12 +111,12 @@ class _Line:
             outsider_ms=now_ms if to_outsiders else self.lost.outsider_ms,
         )
 
-    def note_win(self, turn: _Turn) -> None:
+    def note_win(self, permit: _Permit) -> None:
         # A rare win does not end the line's starvation, because most flows would wait in vain.
         if self.lost_since_win < rules.LOST_RUNS_TO_ALONE:
             self.lost = Losses()
         self.lost_since_win = 0
-        has_overlapped = self.has_overlapped(turn)
+        has_overlapped = self.has_overlapped(permit)
         self.wins += 1
         if has_overlapped:
             self.probe_after = PROBE_AFTER
@@ -124,15 +124,15 @@ class _Line:
         if self.waiting > self.width and (has_overlapped or is_probe):
             self.width += 1
 
-    def has_overlapped(self, turn: _Turn) -> bool:
-        return turn.wins_before < self.wins
+    def has_overlapped(self, permit: _Permit) -> bool:
+        return permit.wins_before < self.wins
 
     def narrow(self) -> None:
         if self.width > 1:
             self.width -= 1
             self.probe_after = min(2 * self.probe_after, PROBE_AFTER_MAX)
 
-    def begin_turns(self, now_ms: int, is_live: Callable[[SqlEntry], bool]) -> Iterator[SqlEntry]:
+    def give_permits(self, now_ms: int, is_live: Callable[[SqlEntry], bool]) -> Iterator[SqlEntry]:
         while self.waiting:
             recent = self.recent(now_ms)
             committing = tuple(one.ticket for one in recent if one.is_committing)
@@ -141,13 +141,13 @@ class _Line:
             entry = self.take()
             entry.line = None
             if is_live(entry):
-                entry.turn = LineTurn(follows=committing)
-                self.turns[entry] = _Turn(now_ms, self.wins + len(committing))
+                entry.permit = LinePermit(follows=committing)
+                self.permits[entry] = _Permit(now_ms, self.wins + len(committing))
                 yield entry
 
     def recent(self, now_ms: int) -> list[SqlEntry]:
-        after_ms = now_ms - self.turn_ms_max
-        return [entry for entry, turn in self.turns.items() if turn.since_ms > after_ms]
+        after_ms = now_ms - self.permit_ms_max
+        return [entry for entry, permit in self.permits.items() if permit.since_ms > after_ms]
 
 
 class RerunLines:
@@ -179,7 +179,7 @@ class RerunLines:
             latest_ms=now_ms,
             outsider_ms=now_ms if to_outsiders else entry.lost.outsider_ms,
         )
-        if line := self._line_of_turn(entry):
+        if line := self._line_of_permit(entry):
             line.note_loss(entry, to_outsiders, now_ms)
             # One flow's proof is enough, or each would keep all others out to get its own.
             if line.lost.outsider_ms > lost.outsider_ms:
@@ -204,13 +204,13 @@ class RerunLines:
         """Whether a loser cannot win. The flows in a long line need not each find that out."""
         if rules.is_starved(self.lost_by(entry.transaction)):
             return True
-        line = self._line_of_turn(entry)
+        line = self._line_of_permit(entry)
         return line is not None and entry.lost.runs > 0 and rules.is_starved(line.lost)
 
     def admit(self, entry: SqlEntry, now_ms: int) -> bool:
         """Put an entry in a line if it follows a lost run or would lose; return whether it is."""
-        # An entry that has already had its turn comes again if its lane got no connection.
-        if entry.turn is not None:
+        # An entry that has already had its permit comes again if its lane got no connection.
+        if entry.permit is not None:
             return False
         if loss := self._losses.get(entry.transaction):
             entry.lost = loss.lost
@@ -223,7 +223,7 @@ class RerunLines:
             entry.line = _quick_line(entry.kind)
         else:
             return False
-        self._lines.setdefault(entry.line, _Line(_turn_ms_max(entry.line))).add(entry)
+        self._lines.setdefault(entry.line, _Line(_permit_ms_max(entry.line))).add(entry)
         return True
 
     def promote(self, transaction: str) -> None:
@@ -232,20 +232,20 @@ class RerunLines:
             line.promote(transaction)
 
     def due(self, now_ms: int) -> Iterator[SqlEntry]:
-        """Remove and yield the entries whose turn has come."""
+        """Remove and yield the entries that get a permit."""
         for name, line in list(self._lines.items()):
-            for entry in [entry for entry in line.turns if self._has_ended(entry)]:
-                self._end_turn(line, entry)
-            yield from line.begin_turns(now_ms, self._is_live)
-            if not (line.waiting or line.turns):
+            for entry in [entry for entry in line.permits if self._has_ended(entry)]:
+                self._end_permit(line, entry)
+            yield from line.give_permits(now_ms, self._is_live)
+            if not (line.waiting or line.permits):
                 del self._lines[name]
                 if name == _quick_line(name.kind):
                     self.guesses.forget(name.kind)
 
     def ahead_of(self, entry: SqlEntry, now_ms: int) -> list[SqlEntry]:
         """Return the running entries for whose end an entry is waiting in a line."""
-        turns = self._lines[entry.line].recent(now_ms) if entry.line else []
-        return [one for one in turns if one in self._running]
+        permits = self._lines[entry.line].recent(now_ms) if entry.line else []
+        return [one for one in permits if one in self._running]
 
     def _remember(self, entry: SqlEntry, cause: FailureCause, lost: Losses) -> None:
         work = entry.next_message
@@ -255,27 +255,27 @@ class RerunLines:
         if len(self._losses) > LOSERS_MAX:
             del self._losses[next(iter(self._losses))]
 
-    def _line_of_turn(self, entry: SqlEntry) -> _Line | None:
-        return next((line for line in self._lines.values() if entry in line.turns), None)
+    def _line_of_permit(self, entry: SqlEntry) -> _Line | None:
+        return next((line for line in self._lines.values() if entry in line.permits), None)
 
     def _has_rival(self, entry: SqlEntry) -> bool:
         """Whether another entry may have committed since this one began."""
         others = (one for one in self._running if one is not entry)
         return self.commits > entry.commits_before or any(one.may_have_committed for one in others)
 
-    def _end_turn(self, line: _Line, entry: SqlEntry) -> None:
+    def _end_permit(self, line: _Line, entry: SqlEntry) -> None:
         """A flow that neither wins nor loses stays a loser, as when it must replace a call."""
-        turn = line.turns.pop(entry)
+        permit = line.permits.pop(entry)
         has_won = not entry.has_lost and (entry.is_sealed or entry.call is not None)
         # Flows that are refused, as when their product has sold out, change no row.
         is_refused = any(answer.code for answer in entry.answers)
-        if is_refused or (has_won and line.has_overlapped(turn)):
+        if is_refused or (has_won and line.has_overlapped(permit)):
             self.guesses.forget(entry.kind)
         if entry.has_lost:
             line.narrow()
         elif has_won:
             self._losses.pop(entry.transaction, None)
-            line.note_win(turn)
+            line.note_win(permit)
 
     def _has_ended(self, entry: SqlEntry) -> bool:
         """A dropped entry keeps its rows until its lane has rolled back or committed."""
@@ -287,6 +287,6 @@ def _quick_line(kind: str) -> LineName:
     return LineName(kind, FailureCause.STALE, slow_row="", has_called=False)
 
 
-def _turn_ms_max(name: LineName) -> int:
+def _permit_ms_max(name: LineName) -> int:
     """Wait long for a rerun only if the next one needs its row, or may repeat a call by losing."""
-    return TURN_MS_MAX if name.slow_row or name.has_called else STUCK_MS
+    return PERMIT_MS_MAX if name.slow_row or name.has_called else STUCK_MS

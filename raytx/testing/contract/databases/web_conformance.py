@@ -35,7 +35,7 @@ _NEXT_ID: Final = "BEGIN; SELECT pg_current_xact_id()"
 def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tuple[str, str]]:
     """Yield each case with what was wrong, or with "". Every case is rolled back."""
     new = probe.envelope
-    send = partial(_in_turn, probe)
+    send = partial(_send_in_order, probe)
     lost = replace(_NOWHERE, references=[Reference(0, ("no such field",), segment=0)])
     # An app may redirect every unknown path to its login.
     failing = replace(new([*requests, _NOWHERE]), redirects_succeed=False)
@@ -107,7 +107,7 @@ def _next_id(probe: Probe) -> int:
     return int(number)
 
 
-def _in_turn(probe: Probe, *envelopes: WebEnvelope) -> str:
+def _send_in_order(probe: Probe, *envelopes: WebEnvelope) -> str:
     outcomes = []
     for envelope in envelopes:
         with probe.claiming(envelope):

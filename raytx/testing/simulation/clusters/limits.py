@@ -41,7 +41,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 
 # Remove the query server's time limit, so that real time does not decide how many queries one job
 # answers.
-_USUAL_LIMITS = ((query_server, "TURN_S", inf),)
+_USUAL_LIMITS = ((query_server, "SLICE_S", inf),)
 # With these small limits, a few transactions reach code paths that would otherwise need thousands
 # of transactions. A row has the limit's fixed name, its module, its constant and its value. Random
 # draws depend on the fixed name, so keep it when a constant moves, or schedules will change.
@@ -64,7 +64,7 @@ _SMALL_LIMITS = (
     ("store.PREPARED_ROWS_MAX", store, "PREPARED_ROWS_MAX", 1),
     ("store.NEW_IDS_MAX", store, "NEW_IDS_MAX", 2),
     ("views.UNDO_MS", views, "UNDO_MS", 20),
-    ("query_server.TURN_S", query_server, "TURN_S", 0),
+    ("query_server.TURN_S", query_server, "SLICE_S", 0),
     ("query_server.PART_QUERIES_MAX", query_server, "PART_QUERIES_MAX", 2),
 )
 # These shrink only at random, because each also hides the code that runs below its usual value.

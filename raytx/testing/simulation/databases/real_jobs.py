@@ -1,7 +1,7 @@
 """Shares the runs on real databases between this process and its workers.
 
 Each worker has a private server, because all runs give their prepared transactions the same names.
-A job may run ahead of its turn, but has no effect until its result is taken. The report therefore
+A job may run ahead of time, but has no effect until its result is taken. The report therefore
 does not depend on the number of workers.
 """
 
@@ -45,7 +45,7 @@ class _Done(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class Job[T]:
-    """Some runs of one flow. `ahead` is set once they have begun ahead of their turn."""
+    """Some runs of one flow. `ahead` is set once they have begun ahead of time."""
 
     flow: str
     work: Work[T]
@@ -54,7 +54,7 @@ class Job[T]:
 
 
 class _Needless(BaseException):
-    """Ends a job whose turn will never come."""
+    """Ends a job whose result will never be taken."""
 
 
 class RealJobs:
@@ -121,7 +121,7 @@ class RealJobs:
         if not self._claim(job) and job.ahead is not None:
             self._work_until_done(job.ahead, later, is_last)
         checkpoint()
-        # A job that has raised runs again, so that the error arises here, in its turn.
+        # A job that has raised runs again, so that the error arises here, in order.
         done = _outcome(job.ahead) or self._run_here(job)
         add_tracebacks(done.tracebacks)
         for name, errors in done.errors.items():

@@ -11,7 +11,7 @@ from typing import Any
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.storage.log_rows import EXPIRED_COMMIT
 from raytx.storage.memory.journal import Journal
-from raytx.storage.memory.tables import Turn
+from raytx.storage.memory.tables import JournalEntry
 from raytx.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.storage.sql_tables import COMMITS
 from raytx.storage.sqlite import schema
@@ -50,15 +50,15 @@ class JournalSql(SqliteSql, StoreSnapshot):
             # The journal has lost entries that the tables have.
             self.connection.close()
             self._create()
-        for turn in entries[len(self._applied) :]:
-            if turn.purged:
+        for entry in entries[len(self._applied) :]:
+            if entry.purged:
                 if self._is_log:
-                    self._purge_log(turn.purged)
+                    self._purge_log(entry.purged)
                 else:
-                    self._purge_ledger(turn.purged)
-            if turn.changes is not None:
-                self._write(turn.changes)
-            self._applied.append(turn)
+                    self._purge_ledger(entry.purged)
+            if entry.changes is not None:
+                self._write(entry.changes)
+            self._applied.append(entry)
         self.meta = dict(self.rows("SELECT name, value FROM meta"), uuid=self._journal.name)
 
     def damaged(self, reason: str) -> DefiniteError:
@@ -68,7 +68,7 @@ class JournalSql(SqliteSql, StoreSnapshot):
         """Keep the tables for the next reader."""
 
     def _create(self) -> None:
-        self._applied: list[Turn] = []
+        self._applied: list[JournalEntry] = []
         self.connection = scratch_database()
         first = schema.LOG_SCHEMA if self._is_log else schema.SCHEMA_SQL
         self.connection.executescript(f"PRAGMA journal_mode = OFF; BEGIN; {_META} {first}")

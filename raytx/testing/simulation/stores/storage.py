@@ -224,8 +224,12 @@ class JournalStores(Stores):
         return {key: decode_value(value) for key, value, _ in rows}
 
     def read_records(self) -> list[StoredRecord]:
-        turns = [turn.changes for turn in self.journals["log"].entries if turn.changes is not None]
-        decoded = ((row[0], decode_record(bytes(row[2]))) for turn in turns for row in turn.records)
+        written = [
+            entry.changes for entry in self.journals["log"].entries if entry.changes is not None
+        ]
+        decoded = (
+            (row[0], decode_record(bytes(row[2]))) for entry in written for row in entry.records
+        )
         return [
             StoredRecord(sequence, envelope.at_ms, envelope.record)
             for sequence, envelope in decoded

@@ -13,7 +13,7 @@ Step = tuple[str, str]
 # The longest gap between two calls just after a pause, and the tolerance of any gap.
 RAMP_GAP_MS = 100
 SLACK = 1.1
-# Work without a caller gets about every tenth turn while orders with a caller wait too.
+# Work without a caller gets about every tenth permit while orders with a caller wait too.
 SHARE_MIN = 5
 SHARE_MAX = 20
 # How often a step may pause a service whose other calls partly succeed, and partly are rejected.
@@ -81,8 +81,8 @@ class CallRates:
 class _Waiter(NamedTuple):
     since_ms: int
     has_caller: bool
-    # The turns that were given before the wait began.
-    turns: Counter[bool]
+    # The permits that were given before the wait began.
+    permits: Counter[bool]
 
 
 class ServedCalls:
@@ -92,10 +92,10 @@ class ServedCalls:
         self._rates = rates
         self._rejected: set[Step] = set()
         self._waiters: dict[Step, _Waiter] = {}
-        # The turns of prepares and performs, by whether they have a caller.
-        self._turns: Counter[bool] = Counter()
-        # When the latest turn was given, and when calls last may have lacked a slot.
-        self._turn_ms = -1
+        # The permits of prepares and performs, by whether they have a caller.
+        self._permits: Counter[bool] = Counter()
+        # When the latest permit was given, and when calls last may have lacked a slot.
+        self._permit_ms = -1
         self._crowded_ms = -1
 
     def note_rejection(self, step: Step) -> None:
@@ -108,27 +108,29 @@ class ServedCalls:
 
     def note_wait(self, step: Step, now_ms: int, *, has_caller: bool) -> None:
         if step not in self._rejected:
-            self._waiters[step] = _Waiter(now_ms, has_caller, self._turns.copy())
+            self._waiters[step] = _Waiter(now_ms, has_caller, self._permits.copy())
 
     def end_wait(self, step: Step, now_ms: int, continued_ms: int) -> str:
-        """Record that any call stops waiting, with or without a turn; return what is wrong."""
+        """Record that any call stops waiting, with or without a permit; return what is wrong."""
         wrong = self._idleness(now_ms, continued_ms)
         waiter = self._waiters.pop(step, None)
         if wrong or waiter is None or self._is_excused(waiter):
             return wrong
         name = " ".join(step)
-        turns = self._turns - waiter.turns
-        if waiter.has_caller and turns[False] > 1 + turns[True] // SHARE_MIN:
-            return f"let {name}, whose caller waits, queue behind {turns[False]} calls without one"
-        if not waiter.has_caller and turns[True] > SHARE_MAX * (1 + turns[False]):
-            return f"starved {name}, which has no caller, with {turns[True]} other calls"
+        permits = self._permits - waiter.permits
+        if waiter.has_caller and permits[False] > 1 + permits[True] // SHARE_MIN:
+            return (
+                f"let {name}, whose caller waits, queue behind {permits[False]} calls without one"
+            )
+        if not waiter.has_caller and permits[True] > SHARE_MAX * (1 + permits[False]):
+            return f"starved {name}, which has no caller, with {permits[True]} other calls"
         return ""
 
-    def note_turn(self, step: Step, now_ms: int, *, has_caller: bool | None) -> None:
-        """Record a turn. `has_caller` is None for a commit or rollback."""
-        self._turn_ms = now_ms
+    def note_permit(self, step: Step, now_ms: int, *, has_caller: bool | None) -> None:
+        """Record a permit. `has_caller` is None for a commit or rollback."""
+        self._permit_ms = now_ms
         if has_caller or (has_caller is not None and step not in self._rejected):
-            self._turns[has_caller] += 1
+            self._permits[has_caller] += 1
 
     def _is_excused(self, waiter: _Waiter) -> bool:
         return max(self._crowded_ms, self._rates.suspected_until_ms - 1) >= waiter.since_ms
@@ -137,7 +139,7 @@ class ServedCalls:
         step, oldest = next(iter(self._waiters.items()), ((), None))
         if oldest is None or self._is_excused(oldest):
             return ""
-        free_ms = max(oldest.since_ms, self._turn_ms, self._rates.paused_until_ms, continued_ms)
+        free_ms = max(oldest.since_ms, self._permit_ms, self._rates.paused_until_ms, continued_ms)
         if now_ms - free_ms <= self._rates.gap_ms:
             return ""
         return f"delayed the call of {' '.join(step)} for {now_ms - free_ms} ms without a reason"

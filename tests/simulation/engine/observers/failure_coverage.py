@@ -15,7 +15,7 @@ from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.storage.memory.journal import Journal, Point
 from raytx.storage.memory.log_tables import LogContents
-from raytx.storage.memory.tables import Turn
+from raytx.storage.memory.tables import JournalEntry
 from raytx.storage.tables import Owner
 from raytx.testing.simulation.workload import Answer
 from raytx.wire.ids import epoch_of, partition_of
@@ -302,5 +302,5 @@ def _died_with(txn: Transaction, *, begun: bool, sent: bool, decided: bool) -> I
         yield "shard_crash_while_finishing"
 
 
-def _decides(turn: Turn) -> bool:
-    return turn.changes is not None and bool(turn.changes.committed or turn.changes.aborted)
+def _decides(entry: JournalEntry) -> bool:
+    return entry.changes is not None and bool(entry.changes.committed or entry.changes.aborted)

@@ -27,7 +27,7 @@ def test_only_a_step_that_has_run_alone_is_quarantined(tmp_path, replicas):
         store.tables.sync()
         if quarantine.refusal(GUILTY):
             break
-        # In a trial, the guilty step has the first turn.
+        # In a trial, the guilty step runs first.
         quarantine.marks.set(MarkSlot.CALLS, GUILTY)
         if not quarantine.on_trial():
             quarantine.marks.set(MarkSlot.BATCHES, HEALTHY)

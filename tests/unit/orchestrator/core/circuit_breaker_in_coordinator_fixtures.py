@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from raytx.wire.messages import Status
-from unit.orchestrator.core.failing_services import PER_TURN, TURN_MS, Deployment
+from unit.orchestrator.core.failing_services import PER_SLICE, SLICE_MS, Deployment
 
-OFFERED = PER_TURN * 1_000 // TURN_MS
+OFFERED = PER_SLICE * 1_000 // SLICE_MS
 
 
 def down(

@@ -23,9 +23,9 @@ from raytx.wire.messages import (
 )
 from raytx.wire.records import Decided
 
-TURN_MS = 20
+SLICE_MS = 20
 # This gives 50 submits per second.
-PER_TURN = 1
+PER_SLICE = 1
 CODES = {Status.ERROR: "E_SERVICE_ERROR", Status.NOT_SERVING: "E_STORE_REFUSED"}
 
 
@@ -55,9 +55,9 @@ class Deployment:
         self,
         open_max: int = 1_000_000,
         policy: ServiceLimitsPolicy = SERVICE_LIMITS,
-        per_turn: int = PER_TURN,
+        per_slice: int = PER_SLICE,
     ) -> None:
-        self.per_turn = per_turn
+        self.per_slice = per_slice
         self.core = Coordinator(SAGAS, open_max=open_max, service_limits=policy)
         self.core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
         self.now_ms = 0
@@ -89,14 +89,14 @@ class Deployment:
             requests.append((ReplyTo("client", self.number), request))
         self.pending.include(self.core.submit(requests, self.now_ms))
 
-    def turn(self) -> None:
+    def run_slice(self) -> None:
         while len(self.sent) <= self.now_ms // 1_000:
             self.sent.append(Counter())
             self.begun.append(Counter())
             self.told.append(Counter())
         effects = self.pending
         self.pending = Effects()
-        self.now_ms += TURN_MS
+        self.now_ms += SLICE_MS
         for service, commands in effects.commands.items():
             self.sent[-1][service] += len(commands)
             self.begun[-1][service] += sum(
@@ -134,10 +134,10 @@ class Deployment:
         return Status.YES if command.kind is Kind.PREPARE else Status.ACK
 
     def run(self, seconds: float, *sagas: str) -> None:
-        for _ in range(int(seconds * 1_000 / TURN_MS)):
+        for _ in range(int(seconds * 1_000 / SLICE_MS)):
             for saga in sagas:
-                self.submit(saga, self.per_turn)
-            self.turn()
+                self.submit(saga, self.per_slice)
+            self.run_slice()
 
     def committed(self, saga: str, second: int) -> int:
         return self.told[second][saga, OutcomeStatus.COMMITTED]

@@ -62,7 +62,7 @@ class RecoveryBench:
         self.core = Coordinator({("sample", 1): SAGA}, open_max=10)
         self.down = down
         self.now_ms = NOW_MS
-        self.commands_by_turn: list[int] = []
+        self.commands_by_slice: list[int] = []
         self.decided: dict[str, Decided] = {}
         self.adopted = 0
         self.ended: dict[str, int] = {}
@@ -73,14 +73,14 @@ class RecoveryBench:
         self.decided = {s.begun.transaction: s.decided for s in open_ if s.decided is not None}
         self.pending = self.core.take_partitions({5: 2}, open_, self.now_ms)
 
-    def turn(self) -> None:
+    def run_slice(self) -> None:
         effects = self.pending
         self.pending = Effects()
         self.now_ms = self.now_ms + INTERVAL_MS
         commands = [
             command for service in effects.commands for command in effects.commands[service]
         ]
-        self.commands_by_turn.append(len(commands))
+        self.commands_by_slice.append(len(commands))
         for command in commands:
             self.first_sent_ms.setdefault(command.transaction, self.now_ms)
         replies = [
@@ -106,8 +106,8 @@ class RecoveryBench:
 
     def run(self, until_ms: int) -> None:
         while len(self.ended) < self.adopted and self.now_ms < until_ms:
-            self.turn()
-        self.turn()
+            self.run_slice()
+        self.run_slice()
 
 
 def answer(command: Command) -> Reply:

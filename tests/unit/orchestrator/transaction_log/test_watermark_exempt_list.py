@@ -47,7 +47,7 @@ class Mail(Service):
         return request
 
 
-def fail_a_turn(log: Log) -> None:
+def fail_a_write(log: Log) -> None:
     with (
         patch.object(log.store.tables, "commit", side_effect=StoreFullError),
         patch.object(log.store.tables, "make_room", return_value=False),
@@ -112,7 +112,7 @@ def order(tmp_path):
     log.store.close()
 
 
-interrupted = pytest.mark.parametrize("interruption", [lambda _: None, Log.reopen, fail_a_turn])
+interrupted = pytest.mark.parametrize("interruption", [lambda _: None, Log.reopen, fail_a_write])
 
 
 @interrupted

@@ -25,7 +25,7 @@ def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end
     # The batches take 16.6 s in total.
     assert world.now_ms - NOW_MS <= 100_000 / BATCH_MAX * INTERVAL_MS + 1_000
     # This covers the resumed batch and the commands that follow from it.
-    assert max(world.commands_by_turn) <= 3 * len(SERVICES) * BATCH_MAX
+    assert max(world.commands_by_slice) <= 3 * len(SERVICES) * BATCH_MAX
     committed = {txn for txn, decided in world.decided.items() if decided.decision is commit}
     assert committed == {one.begun.transaction for one in (*resumed, *committing)}
     codes = {world.decided[one.begun.transaction].code for one in late}
@@ -37,8 +37,8 @@ def test_concurrent_recoveries_are_limited_and_a_stalled_recovery_frees_its_slot
     world = RecoveryBench(down=frozenset({"t"}))
     world.adopt([stored(n) for n in range(3 * ACTIVE_MAX)])
     while world.now_ms < NOW_MS + ACTIVE_MS:
-        world.turn()
+        world.run_slice()
     assert len(world.first_sent_ms) == ACTIVE_MAX
     while world.now_ms < NOW_MS + 4 * ACTIVE_MS:
-        world.turn()
+        world.run_slice()
     assert len(world.first_sent_ms) == 3 * ACTIVE_MAX

@@ -1,4 +1,4 @@
-"""Jobs run wherever there is a free process, but count only in their turn."""
+"""Jobs run wherever there is a free process, but count only in their order."""
 
 import os
 from functools import cache, partial

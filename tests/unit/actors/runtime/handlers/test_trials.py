@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raytx.actors.runtime.handlers.trials import ALONE_S_MAX, QUIET_S, TURN_S_MAX, CrashTrials
+from raytx.actors.runtime.handlers.trials import ALONE_S_MAX, QUIET_S, TRIAL_S_MAX, CrashTrials
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.wire.messages import Command, Kind, Status
@@ -43,7 +43,7 @@ async def test_without_suspects_work_waits_only_until_every_service_has_opened()
 
 
 @in_virtual_time
-async def test_the_suspects_of_all_services_take_turns_before_anybody_else():
+async def test_the_suspects_of_all_services_are_tried_before_anybody_else():
     rig = TrialsRig(east="a", west="b")
     rig.send("x", "b", "a", "y")
     rig.reply("b", Status.WORKING)
@@ -56,7 +56,7 @@ async def test_the_suspects_of_all_services_take_turns_before_anybody_else():
 
 
 @in_virtual_time
-async def test_a_suspect_keeps_its_turn_while_its_flow_runs_again():
+async def test_a_suspect_keeps_its_trial_while_its_flow_runs_again():
     rig = TrialsRig(east="a")
     rig.send("a", "x")
     rig.reply("a", Status.DOUBTED)
@@ -77,7 +77,7 @@ async def test_locks_are_freed_during_a_trial():
 async def test_a_suspect_that_never_comes_or_never_ends_holds_nobody_up_for_good():
     rig = TrialsRig(east="abc")
     rig.send("a", "b")
-    assert await rig.ran(TURN_S_MAX - 0.1) == "a"
+    assert await rig.ran(TRIAL_S_MAX - 0.1) == "a"
     assert await rig.ran(0.2) == "ab"
     rig.reply("b", Status.YES)
     rig.send("x")

@@ -17,7 +17,7 @@ from raytx.definitions.settings import BreakerPolicy
 from raytx.wire.messages import Command, Kind
 
 STEPS = 200
-TURNS = 4
+AT_ONCE = 4
 
 
 class Nothing(BaseModel):
@@ -60,7 +60,7 @@ def drain(kind: Kind, result: bytes | None) -> list[list[float]]:
             failed.append,
             thread=CallsOnSameLoop(),
             provider=Provider("slow", BreakerPolicy()),
-            at_once_max=TURNS,
+            at_once_max=AT_ONCE,
         )
         for number in range(STEPS):
             command = Command(
@@ -92,5 +92,5 @@ def test_an_unknown_effect_is_undone_again_only_if_the_first_undo_began_too_earl
     began_s = drain(Kind.ROLLBACK, None)
     # Only the calls that began after 0, 1 and 2 s are undone twice. They get half of the slots,
     # because this process has not sent their prepares.
-    assert sum(map(len, began_s)) == STEPS + 3 * TURNS // 2
+    assert sum(map(len, began_s)) == STEPS + 3 * AT_ONCE // 2
     assert min(times[-1] for times in began_s) >= began_s[0][0] + Slow.call_ms_max / 1_000

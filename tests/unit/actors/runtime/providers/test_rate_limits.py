@@ -204,11 +204,11 @@ def test_wrong_numbers_are_refused_by_name(wrong) -> None:
 
 
 def test_one_cancelled_call_does_not_reorder_the_queue() -> None:
-    turns = CallQueues(RateLimit(calls_per_s=1), Slots(100))
+    permits = CallQueues(RateLimit(calls_per_s=1), Slots(100))
     started = []
 
     async def call(number: int) -> None:
-        await turns.take(Claim(Group.AWAITED))
+        await permits.take(Claim(Group.AWAITED))
         started.append(number)
 
     async def run() -> None:

@@ -207,7 +207,7 @@ async def test_all_waiting_queries_are_answered_in_one_job(
     actor: ServiceActor, monkeypatch
 ) -> None:
     # A job also ends when its time slice expires, which would make this test depend on the machine.
-    monkeypatch.setattr(query_server, "TURN_S", 3_600)
+    monkeypatch.setattr(query_server, "SLICE_S", 3_600)
     await pay(actor, Kind.PREPARE)
     jobs: list[Any] = []
     run = actor._writer.run

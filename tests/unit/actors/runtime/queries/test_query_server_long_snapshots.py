@@ -72,7 +72,7 @@ async def test_a_kept_view_expires_when_batches_no_longer_update_it(rig: Isolati
 
 
 async def test_a_snapshot_part_ends_at_its_time_limit(rig: IsolationRig, monkeypatch) -> None:
-    monkeypatch.setattr(query_server, "TURN_S", 0)
+    monkeypatch.setattr(query_server, "SLICE_S", 0)
     monkeypatch.setattr(query_server, "PART_S_MAX", 0)
     assert await ask(rig, 2) == [BEFORE, ErrorCode.NOT_READY]
 
@@ -80,7 +80,7 @@ async def test_a_snapshot_part_ends_at_its_time_limit(rig: IsolationRig, monkeyp
 async def test_other_queries_are_interleaved_with_a_long_snapshot(
     rig: IsolationRig, monkeypatch
 ) -> None:
-    monkeypatch.setattr(query_server, "TURN_S", 0)
+    monkeypatch.setattr(query_server, "SLICE_S", 0)
     monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 50)
     long, short = (asyncio.create_task(ask(rig, count)) for count in (50, 1))
     done, _ = await asyncio.wait([long, short], return_when=asyncio.FIRST_COMPLETED)

@@ -24,7 +24,7 @@ def send(participant, *commands: Command) -> list[Reply]:
     participant.arrive(encode(CommandBatch(SCHEMA_VERSION, "shard", "1", list(commands))))
     return [
         reply
-        for mail in participant.turn(1, 0)
+        for mail in participant.run_round(1, 0)
         for reply in msgspec.msgpack.decode(mail.payload, type=ReplyBatch).replies
     ]
 

@@ -180,7 +180,7 @@ def test_starts_stay_on_disk_behind_a_long_queue_at_a_rate_limit(
     flow = SimpleNamespace(
         decided=None,
         begun=SimpleNamespace(flow="a"),
-        waits={"charge": SimpleNamespace(awaits_turn=True)},
+        waits={"charge": SimpleNamespace(awaits_permit=True)},
         steps={"charge": SimpleNamespace(awaits_outside=not is_set_aside)},
     )
     for txn in map(str, range(queued)):

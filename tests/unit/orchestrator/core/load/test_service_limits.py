@@ -15,7 +15,7 @@ from raytx.wire.log_messages import AppendResult, AppendStatus
 from raytx.wire.messages import Command, Kind, OutcomeStatus, Reply, Status, SubmitRequest
 from raytx.wire.records import Decided
 from unit.orchestrator.core.coordinator_bench import step
-from unit.orchestrator.core.failing_services import SAGAS, TURN_MS, Deployment
+from unit.orchestrator.core.failing_services import SAGAS, SLICE_MS, Deployment
 
 
 def test_the_budget_lets_isolated_failures_be_retried_at_once() -> None:
@@ -69,10 +69,10 @@ def test_a_refusal_caused_by_a_service_names_that_service() -> None:
     world = Deployment(open_max=4)
     world.ill = {"pay"}
     world.submit("order", 3)
-    world.turn()
-    world.turn()
+    world.run_slice()
+    world.run_slice()
     world.submit("order")
-    world.turn()
+    world.run_slice()
     ((_, outcome),) = world.pending.outcomes
     assert outcome.status == OutcomeStatus.REJECTED
     assert outcome.code == "E_OVERLOADED"
@@ -80,7 +80,7 @@ def test_a_refusal_caused_by_a_service_names_that_service() -> None:
     assert outcome.retry_after_ms > 0
     assert outcome.wait_ms > 0
     assert world.core.full_ms == {}
-    # Once the backlog has stalled, submits no longer wait for their turn.
+    # Once the backlog has stalled, submits no longer wait for admission.
     world.core.submit([], world.now_ms + STALLED_MS)
     assert world.core.full_ms == {"order": outcome.retry_after_ms}
 
@@ -117,7 +117,7 @@ def test_messages_to_a_slow_service_do_not_count_as_lost() -> None:
         if stored:
             take(core.appended(stored, now_ms), now_ms)
 
-    for number, now_ms in enumerate(range(0, 20_000, TURN_MS)):
+    for number, now_ms in enumerate(range(0, 20_000, SLICE_MS)):
         submit = SubmitRequest(number, f"k{number}", "count", encode_plain({}), duration_ms=0)
         take(core.submit([(ReplyTo("client", number), submit)], now_ms), now_ms)
         replies = [

@@ -10,7 +10,7 @@ from raytx.shared_policy.circuit_breaker import PROBES
 from raytx.wire.log_messages import Pause, Pauses
 from raytx.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
 from unit.orchestrator.core.circuit_breaker_in_coordinator_fixtures import OFFERED, down
-from unit.orchestrator.core.failing_services import PER_TURN, TURN_MS, Deployment
+from unit.orchestrator.core.failing_services import PER_SLICE, SLICE_MS, Deployment
 
 OPENS_MS_MAX = 6_000
 
@@ -25,7 +25,7 @@ def test_a_breaker_opens_while_its_service_is_down_and_closes_when_it_is_back(
     assert 2_000 < opened[3] <= 2_000 + OPENS_MS_MAX
     report = world.core.breakers["pay"]
     assert report.state in ("open", "half_open")
-    assert report.since_ms == opened[3] - TURN_MS
+    assert report.since_ms == opened[3] - SLICE_MS
     assert report.retry_after_ms == 1_000
     assert report.last_error == ("no answer" if answer is None else "E_STORE_REFUSED")
     assert world.core.breakers["stock"].state == "closed"
@@ -89,8 +89,8 @@ def test_a_repeated_submit_is_answered_while_the_breaker_is_open() -> None:
     assert world.core.breakers["pay"].state != "closed"
     world.submit("order", key="mine")
     repeat = world.number
-    world.turn()
-    world.turn()
+    world.run_slice()
+    world.run_slice()
     # The duplicate submit waits for the outcome, like the original.
     assert repeat not in world.outcomes
     world.ill = set()
@@ -150,9 +150,9 @@ def test_a_slow_service_does_not_open_the_breaker() -> None:
         return []
 
     world.answers = answers  # type: ignore[method-assign]
-    for _ in range(20_000 // TURN_MS):
-        world.submit("order", PER_TURN)
-        world.turn()
+    for _ in range(20_000 // SLICE_MS):
+        world.submit("order", PER_SLICE)
+        world.run_slice()
         world.pending.include(world.core.receive(late.pop(world.now_ms, []), world.now_ms))
     codes.update(notice.event for _, notice in world.log_events)
     assert world.turned() == []
@@ -197,9 +197,9 @@ def test_a_group_of_services_is_down_if_any_of_their_breakers_is_open() -> None:
     deployment.ill.add("pay")
     for _ in range(100):
         deployment.submit("order")
-        deployment.turn()
+        deployment.run_slice()
     while not service_limits.is_down(["pay"]):
-        deployment.turn()
+        deployment.run_slice()
     assert (service_limits.is_down(["stock", "pay"]), service_limits.is_down(["stock"])) == (
         True,
         False,

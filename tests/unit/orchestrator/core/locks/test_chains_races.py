@@ -136,7 +136,7 @@ def test_the_deploy_check_accepts_a_saga_that_was_stopped_before_its_replay() ->
     replay.check(NextRequests(txn.id, {}))
 
 
-def test_a_step_that_was_out_of_turn_is_not_sent_again_after_its_vote() -> None:
+def test_a_step_that_was_out_of_order_is_not_sent_again_after_its_vote() -> None:
     async def run(tx: Tx, _program: Program) -> None:
         await tx.gather(*(tx.step("left.run", Script(lines=[f"put {n} 1"]), name=n) for n in "ab"))
 

@@ -74,7 +74,7 @@ def test_a_cancelled_transaction_that_committed_still_has_its_input() -> None:
     while world.core.open_count and world.now_ms < NOW_MS + 10_000:
         told += [outcome.status for _, outcome in world.pending.outcomes]
         notices += [notice.event for notice in world.pending.log_events]
-        world.turn()
+        world.run_slice()
     assert "parked" not in notices
     assert told == [OutcomeStatus.COMMITTED]
 

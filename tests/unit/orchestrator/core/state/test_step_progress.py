@@ -43,12 +43,12 @@ def test_a_new_execution_inherits_the_attempts_the_error_and_the_earlier_timeout
 def test_a_reminder_is_no_new_attempt() -> None:
     progress = sent_three_times()
     progress.join_entry(1)
-    progress.vote.is_out_of_turn = True
+    progress.vote.is_out_of_order = True
     progress.note_answer()
     with progress.same_attempt():
         progress.note_send(progress.load, 8_000, 9_000)
     assert counts(progress) == (3, 2, 2, 1_000)
-    assert progress.vote.is_out_of_turn is False
+    assert progress.vote.is_out_of_order is False
     assert progress.vote.position == 0
     assert progress.load.waiting == 1
 

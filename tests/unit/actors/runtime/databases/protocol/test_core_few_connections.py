@@ -14,7 +14,7 @@ from unit.actors.runtime.databases.core_rig import OLD, YOUNG, DatabaseCoreRig
 DIRECT = {"direct": DirectTerms(OrderName("order").encode(), "key", int(Direct.PREPARE))}
 
 
-def turn_away(rig, cause):
+def reject(rig, cause):
     rig.answer(jobs.Begin, Failure(cause, "E_UNAVAILABLE", "no connection"))
     rig.answer(jobs.Finish, jobs.Finished(0))
 
@@ -26,7 +26,7 @@ def test_a_step_without_a_connection_takes_over_that_of_another(cause, style):
     rig.step(OLD)
     rig.replies.clear()
     rig.send(YOUNG, **style)
-    turn_away(rig, cause)
+    reject(rig, cause)
     assert rig.jobs == []
     assert all(reply.is_excused for reply in rig.replies)
     rig.send(OLD, Kind.ROLLBACK)
@@ -38,7 +38,7 @@ def test_without_any_connection_a_step_tries_again_after_each_survey():
     rig = DatabaseCoreRig(4)
     rig.send(OLD)
     for _ in range(3):
-        turn_away(rig, FailureCause.NO_ROOM)
+        reject(rig, FailureCause.NO_ROOM)
         rig.free_lanes(500)
         rig.tick(0)
         assert rig.jobs == []
@@ -65,7 +65,7 @@ def test_the_attempt_of_a_direct_step_does_not_count_if_its_slow_login_fails(cau
     rig = DatabaseCoreRig(4)
     rig.send(OLD, **DIRECT)
     rig.tick(REPORT_AFTER_MS)
-    turn_away(rig, cause)
+    reject(rig, cause)
     answers = [(reply.status, reply.is_excused) for reply in rig.replies]
     assert answers == [(Status.WORKING, False), (Status.WORKING, True)]
 
@@ -74,10 +74,10 @@ def test_during_an_outage_no_step_waits_for_a_connection():
     rig = DatabaseCoreRig(4)
     rig.step(OLD)
     rig.send(YOUNG)
-    turn_away(rig, FailureCause.NO_LOGIN)
+    reject(rig, FailureCause.NO_LOGIN)
     rig.fail_survey()
     rig.free_lanes(0)
-    turn_away(rig, FailureCause.NO_LOGIN)
+    reject(rig, FailureCause.NO_LOGIN)
     assert (rig.replies[-1].transaction, rig.replies[-1].status) == (YOUNG, Status.NOT_SERVING)
 
 

@@ -2,7 +2,7 @@
 
 They share one database transaction, in which a lock keeps nobody out. A task therefore waits while
 another one has a transaction open, unless that task is waiting for it. Nothing shows whether a task
-waits through a queue or an event. If a turn does not come, the tasks go on side by side, but never
+waits through a queue or an event. If the mutex stays taken, the tasks go on side by side, but never
 beside an explicit lock.
 
 If the waiting tasks would take too long one by one, idle writers are overtaken. That is harmless
@@ -23,7 +23,7 @@ from . import thread_stacks
 from .app_tasks import Lineage, is_awaiting, lineage, stack_of, unfinished_tasks
 from .greenlets import await_only
 
-# How long the connection may be idle before a turn is given up, without and with a lock.
+# How long the connection may be idle before the mutex is given up, without and with a lock.
 IDLE_S_MAX = 1.0
 LOCKED_IDLE_S_MAX = 5.0
 STRAGGLER_S_MAX = 1.0
@@ -35,7 +35,7 @@ _TICK_S: Final = 0.01
 _WAITS: Final = frozenset({"wait", "join", "_wait_for_tstate_lock", "select", "_worker"})
 _WAITING_MODULES: Final = ("threading", "selectors", "concurrent.futures.thread")
 _STARTS: Final = frozenset({"Thread.start", "ThreadPoolExecutor.submit"})
-_NO_TURN: Final = (
+_NO_MUTEX: Final = (
     "a task cannot get its turn on the step's connection, because another task holds a lock and "
     "does not end its transaction: commit before you wait for other tasks, or await them directly"
 )
@@ -69,7 +69,7 @@ class _Claim:
     job: threading.Event | None = field(default_factory=running_job)
 
 
-class TransactionTurns:
+class TransactionMutex:
     def __init__(self, loan: Loan) -> None:
         self._loan = loan
         self._is_async = getattr(loan.link, "is_async", False)
@@ -84,7 +84,7 @@ class TransactionTurns:
         self._idle_s = 0.0
         self._ticked_s = 0.0
         self._is_patient = True
-        # Unlike `_idle_s`, this adds up over all turns.
+        # Unlike `_idle_s`, this adds up over all holders.
         self._all_idle_s = 0.0
         self._ended = 0
         self._is_queue_long = False
@@ -115,7 +115,7 @@ class TransactionTurns:
         self._wait(claim)
         self._loan.current()
         if not claim.is_granted:
-            self._loan.refuse(_NO_TURN)
+            self._loan.refuse(_NO_MUTEX)
 
     def end(self, borrower: Borrower) -> None:
         with self._lock:
@@ -212,7 +212,7 @@ class TransactionTurns:
     def _has_long_queue(self) -> bool:
         """Return whether too many are waiting. A queue that was once too long stays marked."""
         expected_s = len(self._waiting) * self._all_idle_s / (self._ended + 1)
-        # The first tenth of that time shows how long a turn takes.
+        # The first tenth of that time shows how long each holder takes.
         self._is_queue_long |= min(expected_s, 10 * self._all_idle_s) > QUEUE_S_MAX
         return self._is_queue_long and bool(self._waiting)
 

@@ -1,4 +1,4 @@
-"""The tasks of a handler take turns, and one that cannot get its turn never ignores a lock."""
+"""The tasks of a handler run one by one, and one without the mutex never ignores a lock."""
 
 import asyncio
 import time
@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from databases.banks import sql
 from databases.stacks import AsyncOrm, Note, new_engine, service_on
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
-from raytx.lending.concurrency import turns
+from raytx.lending.concurrency import mutex
 
 LOCK = text("SELECT balance FROM purses FOR UPDATE")
 UPDATE = text("UPDATE purses SET balance = :new")
@@ -107,13 +107,13 @@ def test_tasks_that_wait_for_each_other_go_on_unless_one_holds_a_lock(shop, monk
             group.create_task(consume(queue))
 
     for limit in ("IDLE_S_MAX", "LOCKED_IDLE_S_MAX"):
-        monkeypatch.setattr(turns, limit, getattr(turns, limit) / 20)
+        monkeypatch.setattr(mutex, limit, getattr(mutex, limit) / 20)
     answer = shop.steps.attempt(work)
     assert shop.steps.commit() == ([] if locks else ["a", "b", "c"])
     if locks:
         assert answer.cause is FailureCause.MISFIT
         assert "cannot get its turn" in answer.message
-        assert "test_turns.py, line" in answer.message
+        assert "test_mutex.py, line" in answer.message
 
 
 def test_a_task_that_the_handler_does_not_await_joins_or_fails_the_step(shop, monkeypatch):
@@ -130,9 +130,9 @@ def test_a_task_that_the_handler_does_not_await_joins_or_fails_the_step(shop, mo
             while not await session.get(Note, "lost"):
                 await session.rollback()
 
-    monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 600)
+    monkeypatch.setattr(mutex, "STRAGGLER_S_MAX", 600)
     shop.steps.run(lambda _: start(shop.add("a")))
-    monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 0)
+    monkeypatch.setattr(mutex, "STRAGGLER_S_MAX", 0)
     failure = shop.steps.attempt(wait_for_the_write)
     shop.task.get_loop().call_soon_threadsafe(shop.task.cancel)
     assert "await that task" in failure.message
@@ -153,7 +153,7 @@ def test_readers_that_call_a_provider_do_not_wait_for_each_other_for_long(shop, 
             waiting.remove(name)
             session.add(Note(name=name))
 
-    monkeypatch.setattr(turns, "IDLE_S_MAX", 0.25)
+    monkeypatch.setattr(mutex, "IDLE_S_MAX", 0.25)
     shop.steps.run(lambda _: asyncio.gather(*map(quote, "abcdefgh")))
     assert shop.steps.commit() == list("abcdefgh")
     assert max(most) > 1
@@ -194,7 +194,7 @@ def test_a_background_task_that_delays_its_step_is_reported(shop, monkeypatch):
         shop.task = asyncio.create_task(notify())
         await shop.add("a")
 
-    monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 0)
+    monkeypatch.setattr(mutex, "STRAGGLER_S_MAX", 0)
     shop.steps.run(work)
     shop.task.get_loop().call_soon_threadsafe(shop.task.cancel)
     assert shop.steps.commit() == ["a"]

@@ -1,4 +1,4 @@
-"""The next turn in a line waits in the server for the previous COMMIT, and then sees its rows."""
+"""The next permit in a line waits in the server for the previous COMMIT, and then sees its rows."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -23,22 +23,24 @@ def take(transaction, sku):
 
 
 @pytest.fixture
-def turns(server):
-    """The first lane has had its turn, and has taken the product 0."""
+def permits(server):
+    """The first lane has had its permit, and has taken the product 0."""
     store = Store(new_database(server, SCHEMA))
     store.lock_timeout_ms = WAIT_S * 1_000
     shared = Shared(store, "abc", store.bound)
     with closing(DatabaseLane(shared)) as first, closing(DatabaseLane(shared)) as second:
         first.do(jobs.Survey())
-        first.do(jobs.Begin(1, FIRST, turn=jobs.LineTurn(follows=())))
+        first.do(jobs.Begin(1, FIRST, permit=jobs.LinePermit(follows=())))
         assert isinstance(first.do(take(FIRST, 0)), jobs.Answer)
         yield store, first, second
 
 
-def test_the_next_turn_takes_its_snapshot_after_the_commit(turns):
-    store, first, second = turns
+def test_the_next_permit_takes_its_snapshot_after_the_commit(permits):
+    store, first, second = permits
     with ThreadPoolExecutor() as threads:
-        begun = threads.submit(second.do, jobs.Begin(2, SECOND, turn=jobs.LineTurn(follows=(1,))))
+        begun = threads.submit(
+            second.do, jobs.Begin(2, SECOND, permit=jobs.LinePermit(follows=(1,)))
+        )
         until(lambda: sql(store.url, "SELECT count(*) FROM pg_locks WHERE NOT granted"))
         receipt = jobs.Receipt(FIRST, FIRST, execution=1, number=7, steps=b"\x80")
         assert not first.do(jobs.Seal(receipt, None, commits=True))
@@ -46,9 +48,9 @@ def test_the_next_turn_takes_its_snapshot_after_the_commit(turns):
     assert isinstance(second.do(take(SECOND, 0)), jobs.Answer)
 
 
-def test_the_next_turn_begins_anyway_if_the_commit_hangs(turns):
-    store, _, second = turns
+def test_the_next_permit_begins_anyway_if_the_commit_hangs(permits):
+    store, _, second = permits
     store.lock_timeout_ms = 100
-    begun = second.do(jobs.Begin(2, SECOND, turn=jobs.LineTurn(follows=(1,))))
+    begun = second.do(jobs.Begin(2, SECOND, permit=jobs.LinePermit(follows=(1,))))
     assert begun == jobs.BeginResult(receipt=None, top=0)
     assert isinstance(second.do(take(SECOND, 1)), jobs.Answer)
