@@ -1,1 +1,1 @@
-"""The actor that runs a service: its batches, ledger, state, queries and external calls."""
+"""The actor that runs a service: its rounds, ledger, state, queries and external calls."""

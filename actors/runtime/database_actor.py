@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.erasure import erase
 from raytx.actors.runtime.databases.attributes import has_chosen_connections
 from raytx.actors.runtime.databases.lanes.job_runner import Database, JobRunner
 from raytx.actors.runtime.databases.lanes.pool import PoolOwner, WorkerPool
@@ -27,6 +26,7 @@ from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
 from raytx.actors.runtime.participant_actor import ParticipantActor
 from raytx.actors.runtime.queries.query_server import refuse_snapshot
+from raytx.actors.runtime.rounds.erasure import erase
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
@@ -48,10 +48,10 @@ from raytx.wire.identities import service_identity
 from raytx.wire.log_messages import RedoReply
 from raytx.wire.messages import (
     Command,
-    CommandBatch,
+    CommandBundle,
     Inquiry,
     Kind,
-    QueryBatch,
+    QueryBundle,
     QueryReply,
     Reply,
     Status,
@@ -233,13 +233,13 @@ class DatabaseActor(ParticipantActor):
         if self._query_pool is not None:
             self._query_pool.close()
 
-    async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
-        if batch.position is not None:
+    async def _answer(self, bundle: QueryBundle) -> list[QueryReply]:
+        if bundle.position is not None:
             why = "it is a DatabaseService, whose data is in a database of its own"
-            return refuse_snapshot(batch.queries, self._spec.name, why)
+            return refuse_snapshot(bundle.queries, self._spec.name, why)
         if self._query_pool is None:
             self._query_pool = QueryPool(self._service, queries_of(self._service, self._lanes))
-        return await self._query_pool.answer(batch.queries)
+        return await self._query_pool.answer(bundle.queries)
 
     def _own_status(self) -> SentStatus:
         return status_fields(database=self._database_report())
@@ -264,8 +264,8 @@ class DatabaseActor(ParticipantActor):
         self._meter.database = self._database_report() if store else None
         return self._meter.snapshot(store)
 
-    def _may_purge_by(self, batch: CommandBatch) -> bool:
-        return self._state == "serving" and bool(batch.commands)
+    def _may_purge_by(self, bundle: CommandBundle) -> bool:
+        return self._state == "serving" and bool(bundle.commands)
 
     def _enqueue(self, works: list[Work]) -> None:
         self._active.set()

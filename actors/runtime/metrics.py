@@ -4,8 +4,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.actors.runtime.rounds.in_doubt import InDoubtTracker
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.histogram import Histogram
 from raytx.telemetry.metric_names import VOTE_AGE_MS_MAX
@@ -21,7 +21,7 @@ class ServiceMeter:
     """The counters of one service process; used from its event loop.
 
     The caller updates `refused`, which counts the refused connections by reason. `began_s` is the
-    monotonic start time of the running batch.
+    monotonic start time of the running round.
     """
 
     def __init__(self, service: str, refused: Mapping[str, int]) -> None:

@@ -1,6 +1,6 @@
 """What the Ray actors of all services share: their endpoint, their store, and how they start.
 
-`ServiceActor` runs a service's steps in batches on that store, and `DatabaseActor` runs them in the
+`ServiceActor` runs a service's steps in rounds on that store, and `DatabaseActor` runs them in the
 service's own database.
 """
 
@@ -32,7 +32,7 @@ from raytx.actors.runtime.under_test.switched_faults import save_faults, saved_f
 from raytx.application.participant import Participant, ParticipantSpec
 from raytx.definitions.settings import FaultSettings
 from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.rpc.batching import LONG_POLL_S, BatchingServer
+from raytx.rpc.bundling import LONG_POLL_S, BundlingServer
 from raytx.rpc.shortcuts import Receive
 from raytx.rpc.transport import MakePort, RemoteOwners, service_actor
 from raytx.runtime.actor import Actor
@@ -44,15 +44,15 @@ from raytx.wire.log_messages import RedoReply
 from raytx.wire.messages import (
     SCHEMA_VERSION,
     Command,
-    CommandBatch,
+    CommandBundle,
     Kind,
-    QueryBatch,
+    QueryBundle,
     QueryReply,
-    QueryReplyBatch,
+    QueryReplyBundle,
     Reply,
-    ReplyBatch,
+    ReplyBundle,
     Status,
-    decode_batch,
+    decode_bundle,
 )
 from raytx.wire.records import encode
 from raytx.wire.statuses import ActorRefusal, SentStatus, status_fields
@@ -63,8 +63,8 @@ if TYPE_CHECKING:
 REGISTER_S = 5.0
 REGISTER_RETRY_S_MIN = 0.05
 REGISTER_RETRY_S_MAX = 2.0
-_COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
-_QUERIES = msgspec.msgpack.Decoder(QueryBatch)
+_COMMANDS = msgspec.msgpack.Decoder(CommandBundle)
+_QUERIES = msgspec.msgpack.Decoder(QueryBundle)
 
 
 class ParticipantActor(Actor):
@@ -91,7 +91,7 @@ class ParticipantActor(Actor):
         self._monotonic_s = process.monotonic_s
         self._spec = spec
         self._owner = owner or RemoteOwners(self._port_maker())
-        self._server: BatchingServer[Reply] = BatchingServer(
+        self._server: BundlingServer[Reply] = BundlingServer(
             lambda reply: len(reply.result) + len(reply.carried or b""), process.new_id
         )
         self._retention = Retention()
@@ -123,17 +123,17 @@ class ParticipantActor(Actor):
 
         These may include replies to the messages of earlier calls.
 
-        The payload is a `CommandBatch` and the result a `ReplyBatch`, as msgpack. Any other payload
-        raises E_INVALID_INPUT and changes nothing.
+        The payload is a `CommandBundle` and the result a `ReplyBundle`, as msgpack. Any other
+        payload raises E_INVALID_INPUT and changes nothing.
         """
-        batch = decode_batch(_COMMANDS, payload)
-        if self._state != "serving" and batch.commands and not await self._serves():
+        bundle = decode_bundle(_COMMANDS, payload)
+        if self._state != "serving" and bundle.commands and not await self._serves():
             why = self._why_not_serving()
             return _encode_replies(
-                [answer(command, Status.NOT_SERVING, *why) for command in batch.commands]
+                [answer(command, Status.NOT_SERVING, *why) for command in bundle.commands]
             )
-        peer = self._take(batch)
-        replies = await self._server.collect(peer, empty=not batch.commands)
+        peer = self._take(bundle)
+        replies = await self._server.collect(peer, empty=not bundle.commands)
         return _encode_replies(replies, self._server.session_id(peer))
 
     def has_session(self, session_id: str) -> bool:
@@ -141,22 +141,22 @@ class ParticipantActor(Actor):
         return self._state == "serving" and self._server.has_session(session_id)
 
     def accept(self, payload: bytes, receive: Receive) -> None:
-        """Like `exchange`, for a shard with a `Shortcut`. `receive` gets each `ReplyBatch`."""
+        """Like `exchange`, for a shard with a `Shortcut`. `receive` gets each `ReplyBundle`."""
         if self._state != "serving":
             return
-        peer = self._take(decode_batch(_COMMANDS, payload))
+        peer = self._take(decode_bundle(_COMMANDS, payload))
         session_id = self._server.session_id(peer)
         self._server.push_to(peer, lambda replies: receive(_encode_replies(replies, session_id)))
 
     async def query(self, payload: bytes) -> bytes:
-        """Answer a `QueryBatch` from the committed state, or at the position of a snapshot."""
-        batch = decode_batch(_QUERIES, payload)
+        """Answer a `QueryBundle` from the committed state, or at the position of a snapshot."""
+        bundle = decode_bundle(_QUERIES, payload)
         if self._state == "serving" or await self._serves():
-            replies = await self._answer(batch)
+            replies = await self._answer(bundle)
         else:
-            refusals = refuse_all(batch.queries, *self._why_not_serving())
+            refusals = refuse_all(bundle.queries, *self._why_not_serving())
             replies = [replace(reply, is_migrating=self._is_migrating) for reply in refusals]
-        return encode(QueryReplyBatch(SCHEMA_VERSION, replies))
+        return encode(QueryReplyBundle(SCHEMA_VERSION, replies))
 
     async def erase(self, payload: bytes) -> bytes:
         """Carry out an `EraseRequest`, and return the obstacle, or b"" when done."""
@@ -224,11 +224,11 @@ class ParticipantActor(Actor):
         """Keep checking the messages and steps that wait."""
 
     @abstractmethod
-    def _may_purge_by(self, batch: CommandBatch) -> bool:
+    def _may_purge_by(self, bundle: CommandBundle) -> bool:
         """Whether to trust the watermark. After a failover, an old sender's may be too high."""
 
     @abstractmethod
-    async def _answer(self, batch: QueryBatch) -> list[QueryReply]: ...
+    async def _answer(self, bundle: QueryBundle) -> list[QueryReply]: ...
 
     @abstractmethod
     async def _erase(self, request: EraseRequest) -> str: ...
@@ -359,35 +359,37 @@ class ParticipantActor(Actor):
             self._detail or "the service is still recovering",
         )
 
-    def _take(self, batch: CommandBatch) -> str:
+    def _take(self, bundle: CommandBundle) -> str:
         """Queue a shard's messages, and return the shard's name as a peer."""
-        peer = f"{batch.sender}/{batch.incarnation}"
+        peer = f"{bundle.sender}/{bundle.incarnation}"
         commands = (
-            batch.commands if self._faults is None else self._faults.filter_commands(batch.commands)
+            bundle.commands
+            if self._faults is None
+            else self._faults.filter_commands(bundle.commands)
         )
-        self._note(batch, commands)
+        self._note(bundle, commands)
         if commands:
             if self._spans is not None:
                 self._spans.arrived(commands)
             self._admit([Work(command, peer) for command in commands])
         return peer
 
-    def _obey(self, answers: list[CommandBatch]) -> None:
+    def _obey(self, answers: list[CommandBundle]) -> None:
         """Queue the commits and rollbacks that the shards sent in reply to inquiries."""
-        for batch in answers:
+        for bundle in answers:
             if decided := [
                 command
-                for command in batch.commands
+                for command in bundle.commands
                 if command.kind in (Kind.COMMIT, Kind.ROLLBACK)
             ]:
                 # A flow that has woken is exempt again, and its finished rows must not be purged.
-                self._note(batch, decided)
+                self._note(bundle, decided)
                 self._admit([Work(command, "") for command in decided])
 
-    def _note(self, batch: CommandBatch, _admitted: list[Command]) -> None:
+    def _note(self, bundle: CommandBundle, _admitted: list[Command]) -> None:
         """Take over what a shard's message says beside its commands."""
-        retention = self._retention.joined(batch.watermark_ms, batch.exempt)
-        if retention is not self._retention and self._may_purge_by(batch):
+        retention = self._retention.joined(bundle.watermark_ms, bundle.exempt)
+        if retention is not self._retention and self._may_purge_by(bundle):
             self._retention = retention
 
     def _admit(self, works: list[Work]) -> None:
@@ -496,4 +498,4 @@ def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:
 
 
 def _encode_replies(replies: list[Reply], session: str = "") -> bytes:
-    return encode(ReplyBatch(SCHEMA_VERSION, replies, session))
+    return encode(ReplyBundle(SCHEMA_VERSION, replies, session))

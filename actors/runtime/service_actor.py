@@ -1,6 +1,6 @@
 """The Ray actor of a service whose steps run on its store in raytx.
 
-Messages that arrive during a batch are queued and form the next batch. Batches therefore grow with
+Messages that arrive during a round are queued and form the next round. Rounds therefore grow with
 the load, and a single message is handled without delay. The actor's background jobs are in
 `inquirer`, `late_rollbacks` and `wounds`.
 """
@@ -12,10 +12,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
-from raytx.actors.runtime.batches.erasure import erase
-from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
-from raytx.actors.runtime.batches.unsynced import commits_to_redo, expects_sync
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.inquiries.inquirer import Inquirer, first_open_steps
 from raytx.actors.runtime.inquiries.late_rollbacks import LateRollbacks
@@ -35,6 +31,10 @@ from raytx.actors.runtime.queries.query_server import (
     refuse_snapshot,
 )
 from raytx.actors.runtime.queries.views import Stamps, UndoLog, View
+from raytx.actors.runtime.rounds.erasure import erase
+from raytx.actors.runtime.rounds.in_doubt import InDoubtTracker
+from raytx.actors.runtime.rounds.round_runner import RoundRunner, run_round
+from raytx.actors.runtime.rounds.unsynced import commits_to_redo, expects_sync
 from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, UNASKED, Handled, Work, finish_first
@@ -50,7 +50,7 @@ from raytx.telemetry.event_log import debug_enabled
 from raytx.wire.erasure import EraseRequest
 from raytx.wire.ids import partition_in
 from raytx.wire.log_messages import RedoReply
-from raytx.wire.messages import Command, CommandBatch, Kind, QueryBatch, QueryReply, Reply, Status
+from raytx.wire.messages import Command, CommandBundle, Kind, QueryBundle, QueryReply, Reply, Status
 from raytx.wire.statuses import SentStatus, status_fields
 
 if TYPE_CHECKING:
@@ -83,12 +83,12 @@ class ServiceActor(ParticipantActor):
         self._provider = Provider(spec.name, breaker, self._monotonic_s)
         self._pending: list[Work] = []
         self._running = False
-        # The batch that is running in the store's writer thread.
-        self._batch: list[Work] = []
+        # The round that is running in the store's writer thread.
+        self._round: list[Work] = []
         # The number of messages whose senders have been told that they are still waiting. These are
-        # the first messages of `_batch` followed by `_pending`.
+        # the first messages of `_round` followed by `_pending`.
         self._reported = 0
-        self._runner: BatchRunner
+        self._runner: RoundRunner
         self._stamps = Stamps(lambda: self._owner.position(), self._monotonic_s)  # noqa: PLW0108 - looked up at the first snapshot
         # These two attributes are set only for a serializable service.
         self._locking: SerializableRunner | None = None
@@ -126,7 +126,7 @@ class ServiceActor(ParticipantActor):
         return held
 
     def _open_runner(self, operations: Mapping[str, Operation]) -> list[Key]:
-        """Create the batch runner, and return the oldest steps that still await a decision."""
+        """Create the round runner, and return the oldest steps that still await a decision."""
         self._runner = runner = runner_of(self._service, operations, self._store, self._provider)
         runner.check_kind()
         self._store.load_call_notes()
@@ -221,7 +221,7 @@ class ServiceActor(ParticipantActor):
     async def _erase(self, request: EraseRequest) -> str:
         return await erase(self._store, self._runner.locks, self._writer, request)
 
-    async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
+    async def _answer(self, bundle: QueryBundle) -> list[QueryReply]:
         if self._query_server is None:
             self._query_server = QueryServer(
                 self._spec.name,
@@ -233,19 +233,19 @@ class ServiceActor(ParticipantActor):
             )
         name = self._spec.name
         server = self._query_server
-        position = batch.position
+        position = bundle.position
         if position is None:
-            return await server.answer(batch.queries)
+            return await server.answer(bundle.queries)
         if why := self._runner.why_no_snapshots():
-            return refuse_snapshot(batch.queries, name, why)
+            return refuse_snapshot(bundle.queries, name, why)
         try:
             undo = await self._stamps.undo_for(position)
         except IndefiniteError as error:
             message = f"service {name!r} is waiting for the transaction log: {error.message}"
-            return refuse_all(batch.queries, ErrorCode.NOT_READY, message)
+            return refuse_all(bundle.queries, ErrorCode.NOT_READY, message)
         view = partial(View, name, self._operations, self._store, position, undo=undo)
         snapshot = SnapshotAt(position, lambda: view(locks=self._runner.locks))
-        return await server.answer(batch.queries, snapshot)
+        return await server.answer(bundle.queries, snapshot)
 
     def _own_status(self) -> SentStatus:
         own = status_fields(
@@ -259,7 +259,7 @@ class ServiceActor(ParticipantActor):
             return own
         locks = self._locking.locks
         return own | status_fields(
-            lock_waits=self._wounds.oldest_waits(is_batch_running=self._running),
+            lock_waits=self._wounds.oldest_waits(is_round_running=self._running),
             carried_locks=carried_locks(locks),
             held_refusals=self._held_refusals.report(locks.holds, _in_ms(self._monotonic_s())),
         )
@@ -272,46 +272,46 @@ class ServiceActor(ParticipantActor):
     def _handled(self) -> int:
         return self._runner.handled
 
-    def _note(self, batch: CommandBatch, admitted: list[Command]) -> None:
-        super()._note(batch, admitted)
-        if batch.epochs:
-            self._announced = self._announced | batch.epochs
+    def _note(self, bundle: CommandBundle, admitted: list[Command]) -> None:
+        super()._note(bundle, admitted)
+        if bundle.epochs:
+            self._announced = self._announced | bundle.epochs
         if admitted:
-            self._stamps.note(batch)
+            self._stamps.note(bundle)
 
-    def _may_purge_by(self, batch: CommandBatch) -> bool:
+    def _may_purge_by(self, bundle: CommandBundle) -> bool:
         if self._state != "serving":
             return False
         admits = self._runner.fence.admits
         return not self._store.tables.is_remote or any(
-            admits(partition_in(command.transaction), command.epoch) for command in batch.commands
+            admits(partition_in(command.transaction), command.epoch) for command in bundle.commands
         )
 
     def _enqueue(self, works: list[Work]) -> None:
         self._pending.extend(works)
         if not self._running:
-            self._start_batch()
+            self._start_round()
 
-    def _start_batch(self) -> None:
+    def _start_round(self) -> None:
         works = self._pending
         self._pending = []
-        # Put commits and rollbacks first, so that new work cannot crowd them out of the batch.
+        # Put commits and rollbacks first, so that new work cannot crowd them out of the round.
         if len(works) > (most := self._runner.batch_max):
             ordered = finish_first(works)
             works = ordered[:most]
             self._pending = ordered[most:]
-        self._batch = works
+        self._round = works
         self._reported = 0
         self._running = True
         self._server.busy = True
         self._active.set()
         self._meter.began_s = self._monotonic_s()
         retention = self._retention
-        # A batch that may wait for a database server must not block the event loop.
+        # A round that may wait for a database server must not block the event loop.
         short = len(works) <= SHORT_MAX and not self._store.tables.is_remote
         running = partial(self._run, works, retention, self._stamps.undo, self._stamps.highest)
         syncs = not (short and self._locking) or expects_sync(work.command for work in works)
-        self._writer.run(running, self._finish_batch, short=short, syncs=syncs)
+        self._writer.run(running, self._finish_round, short=short, syncs=syncs)
 
     def _run(
         self, works: list[Work], retention: Retention, undo: UndoLog | None, stamp: int
@@ -320,9 +320,9 @@ class ServiceActor(ParticipantActor):
         self._runner.announced = self._announced
         if undo is not None:
             undo.stamp = stamp
-        return run_batch(self._runner, self._store, works, retention, self._process.wall_ms())
+        return run_round(self._runner, self._store, works, retention, self._process.wall_ms())
 
-    def _finish_batch(self, outcomes: list[Handled]) -> None:
+    def _finish_round(self, outcomes: list[Handled]) -> None:
         self._meter.finished(len(outcomes), self._monotonic_s())
         if self._traffic is not None and self._runner.undone:
             self._traffic.note_undone(self._runner.undone)
@@ -336,7 +336,7 @@ class ServiceActor(ParticipantActor):
         self._running = False
         self._server.idle()
         if self._pending:
-            self._start_batch()
+            self._start_round()
 
     def _track_kept_rows(self, outcomes: list[Handled]) -> None:
         """Keep tracking the rolled-back steps that still have a later execution's lock row."""
@@ -390,7 +390,7 @@ class ServiceActor(ParticipantActor):
         self._send(by_peer)
 
     def _answered(self, outcomes: list[Handled]) -> set[Key]:
-        """Return the steps whose external call has returned, in this batch or among queued work."""
+        """Return the steps whose external call has returned, in this round or among queued work."""
         return {
             (work.command.transaction, work.command.step)
             for work in (*self._pending, *(outcome.work for outcome in outcomes))
@@ -431,18 +431,18 @@ class ServiceActor(ParticipantActor):
                 self._active.clear()
                 await self._active.wait()
             await asyncio.sleep(pause_s)
-            for peer, reply in (*self._async_calls.reports(), *self._waiting_for_batch()):
+            for peer, reply in (*self._async_calls.reports(), *self._waiting_for_round()):
                 self._server.put(peer, [self._faults.explain(reply) if self._faults else reply])
             if self._wounds is not None:
                 self._wounds.repeat()
             self._inquirer.ask_if_due()
 
-    def _waiting_for_batch(self) -> list[Report]:
-        """Return the messages that are held up by a slow batch (a slow disk or handler)."""
+    def _waiting_for_round(self) -> list[Report]:
+        """Return the messages that are held up by a slow round (a slow disk or handler)."""
         waited_s = self._monotonic_s() - self._meter.began_s
         if not self._running or waited_s < REPORT_AFTER_MS / 1_000:
             return []
-        waiting = [*self._batch, *self._pending]
+        waiting = [*self._round, *self._pending]
         new = waiting[self._reported :]
         self._reported = len(waiting)
         # The watchdog ends a handler that hangs, but not a wait for the database server.

@@ -15,7 +15,7 @@ from raytx import Client, connect
 from raytx.deploy.record import poll
 
 PATIENCE_S: Final = 300
-BATCH: Final = 500
+CHUNK: Final = 500
 
 
 class Shop:
@@ -39,17 +39,17 @@ class Shop:
         """Put flows to sleep, and return the seconds from the first event until all have ended."""
         client = self._client
         numbers = list(islice(self._callers.numbers, flows))
-        batches = [numbers[at : at + BATCH] for at in range(0, flows, BATCH)]
+        chunks = [numbers[at : at + CHUNK] for at in range(0, flows, CHUNK)]
         sold = client.query("stock", "sold").answer()
-        for batch in batches:
+        for chunk in chunks:
             # A client that stayed would keep reading the log for the sleepers' outcomes.
             with self._connect() as caller:
-                for number in batch:
+                for number in chunk:
                     caller.submit("hold", {"number": number, "item": number}, key=str(number))
-            self._await("SELECT count(*) > %s FROM raytx.sleepers", batch[-1] - numbers[0])
+            self._await("SELECT count(*) > %s FROM raytx.sleepers", chunk[-1] - numbers[0])
         began_s = time.monotonic()
-        for batch in batches:
-            for event in [client.signal("go", True, key=str(number)) for number in batch]:
+        for chunk in chunks:
+            for event in [client.signal("go", True, key=str(number)) for number in chunk]:
                 event.answer(PATIENCE_S)
         self.finish()
         took_s = time.monotonic() - began_s

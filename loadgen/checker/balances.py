@@ -451,7 +451,7 @@ class NeverNegativeCheck:
     """Checks that no balance ever had a negative number of available units.
 
     The balances are rebuilt from the ledger rows, which record the milliseconds at which they were
-    prepared and finished. Each batch is one local transaction, and all its rows have the same
+    prepared and finished. Each round is one local transaction, and all its rows have the same
     times. The state at the end of each millisecond therefore really existed, and only these states
     are checked. The order within a millisecond is unknown, so a refusal may report any amount
     between the lowest and the highest possible one.

@@ -8,7 +8,7 @@ Cycles (G): the dependencies between a service's transitions and its snapshots f
 Every SKU, account and order record that was read is a key. A key's versions are rebuilt from the
 times in the ledger's rows, and a read is matched with the version that has the same values.
 Transitions within one millisecond have no known order, so no order is assumed. Transitions in
-different milliseconds are ordered, since a service commits one batch at a time.
+different milliseconds are ordered, since a service commits one round at a time.
 
 No such ordering is promised across services: two transactions may reserve stock in one sequence and
 pay in the opposite sequence. Sagas as a whole are not serializable.

@@ -18,7 +18,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState, encode_value
+from raytx.actors.runtime.handler_state.state import OperationState, RoundState, encode_value
 from raytx.actors.service import NotYet, Operation, Refused, Service, State
 from raytx.application.app import App
 from raytx.application.participant import LedgerRow
@@ -152,7 +152,7 @@ def _transitions(row: LedgerRow, before: str) -> Iterator[_Transition]:
 
 
 class _RowsAhead:
-    """Reads the rows of upcoming transitions in batches, since each read may be a round trip."""
+    """Reads the rows of upcoming transitions in chunks, since each read may be a round trip."""
 
     _TRANSITIONS = 256
 
@@ -178,14 +178,14 @@ class _Replay:
         self, operations: Mapping[str, Operation], rows: _RowsAhead, earlier: StateBefore
     ) -> None:
         self._earlier = earlier.state
-        self._state = BatchState(earlier.state.get, lambda: earlier.state)
+        self._state = RoundState(earlier.state.get, lambda: earlier.state)
         self._operations = operations
         self._rows = rows
         self._begun = {key for key, state in earlier.rows.items() if state == "PREPARED"}
 
     def run(self, group: list[_Transition]) -> list[_Transition]:
         """Apply one millisecond's transitions in a valid order; return any that cannot apply."""
-        # As in a batch, commits and rollbacks come first. The exception is a commit or rollback
+        # As in a round, commits and rollbacks come first. The exception is a commit or rollback
         # whose prepare is in the same group, which has to wait for that prepare.
         waiting = sorted(group, key=lambda transition: not transition.last)
         while waiting:

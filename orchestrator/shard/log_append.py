@@ -1,4 +1,4 @@
-"""Batches a shard's log appends. Records are queued while the previous append is in flight."""
+"""Groups a shard's log appends. Records are queued while the previous append is in flight."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Protocol
 
 from raytx.errors import IndefiniteError
 from raytx.histogram import Histogram
-from raytx.rpc.batching import BATCH_MAX, count_that_fits
+from raytx.rpc.bundling import BUNDLE_MAX, count_that_fits
 from raytx.wire.ids import partition_of
 from raytx.wire.log_messages import (
     AppendReply,
@@ -28,20 +28,20 @@ from raytx.wire.records import (
     Staged,
 )
 
-# How long a record that nobody waits for is held back, to be batched with other records. Losing an
+# How long a record that nobody waits for is held back, to be grouped with other records. Losing an
 # Ended only causes idempotent messages to be resent, and an early Begun has had no effect yet.
 DELAY_S = 0.05
 RETRY_S_MIN = 0.02
 RETRY_S_MAX = 0.5
 # The size limit for the inputs, results and events in one append. A larger record is sent alone.
-BATCH_BYTES_MAX = 32 * 1024 * 1024
+GROUP_BYTES_MAX = 32 * 1024 * 1024
 
 
 class AppendPort(Protocol):
     """The part of the log's interface that an appender needs."""
 
     async def append(self, request: AppendRequest) -> AppendReply:
-        """Append a batch.
+        """Append a group.
 
         Raises:
             IndefiniteError: the records may or may not be durable.
@@ -51,7 +51,7 @@ class AppendPort(Protocol):
 class Appender:
     """Appends records in order.
 
-    While the outcome of an append is unknown, the appender resends that batch and sends no other
+    While the outcome of an append is unknown, the appender resends that group and sends no other
     records.
 
     Args:
@@ -61,7 +61,7 @@ class Appender:
             the log can drop late duplicates.
         epochs: the epoch under which this shard holds each partition. The mapping changes while the
             appender runs.
-        deliver: receives the results of every durable batch, and the log's reply.
+        deliver: receives the results of every durable group, and the log's reply.
 
     Attributes:
         appended: how many records each append had.
@@ -134,12 +134,12 @@ class Appender:
 
     async def _append(self) -> None:
         count = _count_that_fits(self._queue)
-        batch = self._queue[:count]
+        group = self._queue[:count]
         self._queue = self._queue[count:]
         self._is_urgent = bool(self._queue)
         records: list[EpochRecord] = []
         fenced: list[tuple[Record, AppendResult]] = []
-        for record in batch:
+        for record in group:
             epoch = self._epochs.get(partition_of(record.transaction))
             if epoch is None:
                 fenced.append((record, AppendResult(AppendStatus.FENCED)))
@@ -147,7 +147,7 @@ class Appender:
                 records.append(EpochRecord(epoch, record))
         reply = await self._durable(records)
         sent = [record.record for record in records]
-        # Requeue the unanswered records. The log answers only the first records of a batch if a
+        # Requeue the unanswered records. The log answers only the first records of a group if a
         # full reply would be too large.
         self._queue[:0] = sent[len(reply.results) :]
         self._is_urgent |= len(reply.results) < len(sent)
@@ -181,7 +181,7 @@ def _may_wait(record: Record, early: Collection[str]) -> bool:
 
 
 def _count_that_fits(queue: list[Record]) -> int:
-    return count_that_fits(queue[:BATCH_MAX], _length, BATCH_BYTES_MAX)
+    return count_that_fits(queue[:BUNDLE_MAX], _length, GROUP_BYTES_MAX)
 
 
 def _length_of_decision(record: Decided) -> int:

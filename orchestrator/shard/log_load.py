@@ -1,4 +1,4 @@
-"""Batches a shard's log lookups. Lookups are queued while the previous load is in flight."""
+"""Groups a shard's log lookups. Lookups are queued while the previous load is in flight."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raytx.rpc.transport import call_until_answered
 from raytx.wire.log_messages import SpentKey
 from raytx.wire.records import StoredTransaction
 
-BATCH_MAX = 1_024
+GROUP_MAX = 1_024
 WAITING_MAX = 16_384
 
 Found = tuple[Lookup, StoredTransaction | SpentKey | None]
@@ -31,13 +31,13 @@ class LoadPort(Protocol):
 
 
 class Loader:
-    """Loads the transactions that the core looks up, in batches.
+    """Loads the transactions that the core looks up, in groups.
 
     Every refused submit requires a lookup, so lookups must be very cheap.
 
     Args:
         port: the log.
-        deliver: receives the results of a batch of lookups.
+        deliver: receives the results of a group of lookups.
         waiting_max: the maximum number of queued lookups; any more are refused.
     """
 
@@ -73,15 +73,15 @@ class Loader:
         self._start()
 
     async def _load(self) -> None:
-        batch = self._waiting[:BATCH_MAX]
-        self._waiting = self._waiting[BATCH_MAX:]
+        group = self._waiting[:GROUP_MAX]
+        self._waiting = self._waiting[GROUP_MAX:]
         for is_brief in (False, True):
-            if lookups := [lookup for lookup in batch if lookup.is_brief is is_brief]:
+            if lookups := [lookup for lookup in group if lookup.is_brief is is_brief]:
                 await self._load_alike(lookups, is_brief=is_brief)
 
-    async def _load_alike(self, batch: list[Lookup], *, is_brief: bool) -> None:
-        keys = list({lookup.key for lookup in batch if not lookup.transaction})
-        transactions = list({lookup.transaction for lookup in batch if lookup.transaction})
+    async def _load_alike(self, group: list[Lookup], *, is_brief: bool) -> None:
+        keys = list({lookup.key for lookup in group if not lookup.transaction})
+        transactions = list({lookup.transaction for lookup in group if lookup.transaction})
         found = await call_until_answered(
             lambda: self._port.load(keys, transactions, is_brief=is_brief)
         )
@@ -95,6 +95,6 @@ class Loader:
                     lookup,
                     by_id.get(lookup.transaction) if lookup.transaction else by_key.get(lookup.key),
                 )
-                for lookup in batch
+                for lookup in group
             ]
         )

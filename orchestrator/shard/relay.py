@@ -16,16 +16,16 @@ from operator import attrgetter
 import msgspec
 
 from raytx.errors import ErrorCode
-from raytx.rpc.batching import BatchingClient, Channel
+from raytx.rpc.bundling import BundlingClient, Channel
 from raytx.rpc.transport import MakePort, shard_actor
 from raytx.wire.batches import given_key
 from raytx.wire.identities import child_identity
 from raytx.wire.ids import partition_of_key
 from raytx.wire.messages import (
     SCHEMA_VERSION,
-    ClientBatch,
+    ClientBundle,
     Command,
-    OutcomeBatch,
+    OutcomeBundle,
     OutcomeMessage,
     OutcomeStatus,
     Parent,
@@ -41,7 +41,7 @@ from raytx.wire.sends import StartStep, decode_send
 # The names of relays begin with this text.
 RELAY_PREFIX = "relay-"
 RelayedRequest = SubmitRequest | SignalRequest
-_OUTCOMES = msgspec.msgpack.Decoder(OutcomeBatch)
+_OUTCOMES = msgspec.msgpack.Decoder(OutcomeBundle)
 
 
 class Relay(Channel[RelayedRequest, OutcomeMessage]):
@@ -51,7 +51,7 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         name: the relay's name as a client of the shards.
         shard: the index of this shard, and the number of shards.
         make_port: makes the ports to other shards.
-        handle: handles a batch in this shard. The answers must be passed to `deliver`.
+        handle: handles a bundle in this shard. The answers must be passed to `deliver`.
         receive: gets the replies to the commands.
         sender_of: returns the first record of a flow that is in the shard's memory.
     """
@@ -63,7 +63,7 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         name: str,
         shard: tuple[int, int],
         make_port: MakePort,
-        handle: Callable[[ClientBatch], None],
+        handle: Callable[[ClientBundle], None],
         receive: Callable[[list[Reply]], None],
         *,
         sender_of: Callable[[str], Begun | None],
@@ -74,7 +74,7 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         self._handle = handle
         self._receive = receive
         self._sender_of = sender_of
-        self._clients: dict[int, BatchingClient[RelayedRequest, OutcomeMessage]] = {}
+        self._clients: dict[int, BundlingClient[RelayedRequest, OutcomeMessage]] = {}
         self._counter = itertools.count(1)
         # A step keeps its number until it is answered, so an answer counts for the latest attempt.
         self._numbers: dict[tuple[str, str], int] = {}
@@ -122,11 +122,11 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
             self._receive(replies)
 
     def encode(self, operations: list[RelayedRequest]) -> bytes:
-        return encode(self._batch_of(operations))
+        return encode(self._bundle_of(operations))
 
     def decode(self, answer: bytes) -> tuple[str, list[OutcomeMessage], int]:
-        batch = _OUTCOMES.decode(answer)
-        return batch.conversation, batch.outcomes, batch.sent
+        bundle = _OUTCOMES.decode(answer)
+        return bundle.conversation, bundle.outcomes, bundle.sent
 
     def settles(self, _result: OutcomeMessage, _operation: RelayedRequest, /) -> bool:
         return True
@@ -141,17 +141,17 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         for index, own in by_shard.items():
             if index == self._index:
                 # The shard is still applying the effects that contain these requests.
-                asyncio.get_running_loop().call_soon(self._handle, self._batch_of(own))
+                asyncio.get_running_loop().call_soon(self._handle, self._bundle_of(own))
                 continue
             if index not in self._clients:
                 port = self._make_port(shard_actor(index), "exchange")
-                self._clients[index] = BatchingClient(port, self)
+                self._clients[index] = BundlingClient(port, self)
             self._clients[index].send(own)
 
-    def _batch_of(self, requests: Sequence[RelayedRequest]) -> ClientBatch:
+    def _bundle_of(self, requests: Sequence[RelayedRequest]) -> ClientBundle:
         submits = [request for request in requests if isinstance(request, SubmitRequest)]
         signals = [request for request in requests if isinstance(request, SignalRequest)]
-        return ClientBatch(SCHEMA_VERSION, self.name, submits, signals=signals, knows_waiting=True)
+        return ClientBundle(SCHEMA_VERSION, self.name, submits, signals=signals, knows_waiting=True)
 
 
 def is_temporary(refusal: OutcomeMessage) -> bool:

@@ -9,13 +9,13 @@ import msgspec
 
 from raytx.errors import IndefiniteError
 from raytx.orchestrator.shard.metrics import ShardMeter
-from raytx.rpc.batching import Channel
+from raytx.rpc.bundling import Channel
 from raytx.telemetry.event_log import log_event
-from raytx.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
+from raytx.wire.messages import Command, CommandBundle, Kind, Reply, ReplyBundle, Status
 from raytx.wire.records import encode
 from raytx.wire.step_names import StepKind
 
-_REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
+_REPLIES = msgspec.msgpack.Decoder(ReplyBundle)
 # Bound to globals for speed, because they are compared with every command.
 _PREPARE = Kind.PREPARE
 _WORKING = Status.WORKING
@@ -23,30 +23,30 @@ _FINAL = (Status.YES, Status.NO, Status.ACK, Status.APPLIED, Status.VIOLATION)
 
 
 class ServiceChannel(Channel[Command, Reply]):
-    """`batch_of` wraps the commands, and adds the shard's epochs if its last argument is true."""
+    """`bundle_of` wraps the commands, and adds the shard's epochs if its last argument is true."""
 
     key = attrgetter("transaction", "step")
 
     def __init__(
         self,
         service: str,
-        batch_of: Callable[[list[Command], bool], CommandBatch],
+        bundle_of: Callable[[list[Command], bool], CommandBundle],
         receive: Callable[[list[Reply]], None],
         meter: ShardMeter,
     ) -> None:
         self._service = service
-        self._batch_of = batch_of
+        self._bundle_of = bundle_of
         self._receive = receive
         self._meter = meter
         self._knows_epochs = False
 
     def encode(self, operations: list[Command]) -> bytes:
-        return encode(self._batch_of(operations, not self._knows_epochs))
+        return encode(self._bundle_of(operations, not self._knows_epochs))
 
     def decode(self, answer: bytes) -> tuple[str, list[Reply], int]:
-        batch = _REPLIES.decode(answer)
-        self._knows_epochs = bool(batch.conversation)
-        return batch.conversation, batch.replies, 0
+        bundle = _REPLIES.decode(answer)
+        self._knows_epochs = bool(bundle.conversation)
+        return bundle.conversation, bundle.replies, 0
 
     def deliver(self, results: list[Reply]) -> None:
         self._receive(results)

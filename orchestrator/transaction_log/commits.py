@@ -17,7 +17,7 @@ import msgspec
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.transaction_log.positions import FeedPosition, Positions, expired_error
-from raytx.rpc.batching import count_that_fits
+from raytx.rpc.bundling import count_that_fits
 from raytx.storage.log_rows import decode_record, load_stored, stored_sizes
 from raytx.storage.place import Place
 from raytx.storage.tables import StoreSnapshot

@@ -63,9 +63,9 @@ class SleeperCounts:
         before: Mapping[str, StoredTransaction],
         queues: Mapping[str, str],
     ) -> None:
-        """Update the counts for the flows that a batch puts to sleep or wakes.
+        """Update the counts for the flows that a group puts to sleep or wakes.
 
-        `before` has the stored state of those flows from before the batch, and `queues` has the
+        `before` has the stored state of those flows from before the group, and `queues` has the
         queue of each of them that was deferred then.
         """
         if not changes.slept and not changes.woken:
@@ -73,7 +73,7 @@ class SleeperCounts:
         counts = Counter(self.counts)
         counts.update((flow, version) for _, _, flow, version, *_ in changes.slept)
         for (txn,) in changes.woken:
-            # A flow without a stored wake time fell asleep in this batch, and was never counted.
+            # A flow without a stored wake time fell asleep in this group, and was never counted.
             if txn in queues:
                 counts[queues[txn], before[txn].begun.version] -= 1
             elif (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:

@@ -1,4 +1,4 @@
-"""The operator's side of a redrive: selects the attempts, and sends them a batch at a time."""
+"""The operator's side of a redrive: selects the attempts, and sends them a chunk at a time."""
 
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -29,7 +29,7 @@ from raytx.wire.messages import ActKind
 from raytx.wire.records import StoredTransaction, TransactionState
 from raytx.wire.subflows import PARENT_LABEL
 
-BATCH: Final = 500
+CHUNK: Final = 500
 # Only a few flows are loaded at once, because the records of one flow can take 16 MiB.
 _LOADED_AT_ONCE: Final = 32
 READERS_WARNING: Final = (
@@ -75,7 +75,7 @@ def newest_matches(log: LogReader, query: TransactionQuery) -> list[Selected]:
     """Return all matches that still have their key, oldest first, except subflows' children."""
     matches = all_matches(log, replace(query, limit=LIMIT_MAX))
     found = list[Selected]()
-    while page := list(islice(matches, BATCH)):
+    while page := list(islice(matches, CHUNK)):
         bound = log.bound_to([match.key for match in page])
         found += [
             Selected(match.transaction, match.flow, match.state)
@@ -89,7 +89,7 @@ def redriven_after(log: LogReader, query: TransactionQuery, act_number: int) -> 
     """Return the matches that a later action has redriven, and that the query no longer selects."""
     matches = all_matches(log, replace(query, state=query.state or "aborted", limit=LIMIT_MAX))
     found = []
-    while page := list(islice(matches, BATCH)):
+    while page := list(islice(matches, CHUNK)):
         attempts = redriven_attempts(log, page)
         for match in page:
             acts = log.acts(match.transaction, limit=-1) if match.transaction in attempts else []
@@ -122,7 +122,7 @@ def other_attempts(log: LogReader, selected: Sequence[Selected]) -> Iterator[str
 
 
 class RedriveRun:
-    """One redrive, or its dry run. `timeout_s` applies to each batch."""
+    """One redrive, or its dry run. `timeout_s` applies to each chunk."""
 
     def __init__(
         self,
@@ -150,11 +150,11 @@ class RedriveRun:
         stage = "checking" if self._dry_run else "redriving"
         while len(results) < len(selected):
             progress(stage, len(results), len(selected))
-            batch = selected[len(results) : len(results) + BATCH]
-            settled = self._settled_by_log(batch)
-            answers = self._send([match for match in batch if match.transaction not in settled])
+            chunk = selected[len(results) : len(results) + CHUNK]
+            settled = self._settled_by_log(chunk)
+            answers = self._send([match for match in chunk if match.transaction not in settled])
             found = settled | answers | self._with_notices(answers)
-            results += [found[match.transaction] for match in batch]
+            results += [found[match.transaction] for match in chunk]
             if answers and all(one.done is ActionStatus.UNKNOWN for one in answers.values()):
                 results += [
                     _refused(match, ErrorCode.UNREACHABLE, _NOT_SENT)
@@ -163,12 +163,12 @@ class RedriveRun:
         progress(stage, len(results), len(selected))
         return results
 
-    def _settled_by_log(self, batch: Sequence[Selected]) -> dict[str, RedriveResult]:
+    def _settled_by_log(self, chunk: Sequence[Selected]) -> dict[str, RedriveResult]:
         """Return the results for which no shard needs to be asked."""
         found = {}
         with open_log(self._place) as log:
-            for first in range(0, len(batch), _LOADED_AT_ONCE):
-                part = batch[first : first + _LOADED_AT_ONCE]
+            for first in range(0, len(chunk), _LOADED_AT_ONCE):
+                part = chunk[first : first + _LOADED_AT_ONCE]
                 ids = [match.transaction for match in part]
                 stored = {one.begun.transaction: one for one in log.load([], ids)}
                 for match in part:
@@ -205,14 +205,14 @@ class RedriveRun:
             problem = obstacle_in_bulk(old)
         return _refused(match, ErrorCode.NOT_REDRIVABLE, problem) if problem else None
 
-    def _send(self, batch: Sequence[Selected]) -> dict[str, RedriveResult]:
+    def _send(self, chunk: Sequence[Selected]) -> dict[str, RedriveResult]:
         handles: list[Handle] = []
         try:
-            handles.extend(map(self._request, batch))
+            handles.extend(map(self._request, chunk))
             until_s = time.monotonic() + self._timeout_s
             answers = {
                 match.transaction: self._answer(match, handle, until_s)
-                for match, handle in zip(batch, handles, strict=True)
+                for match, handle in zip(chunk, handles, strict=True)
             }
         finally:
             # After a timeout or an interrupt, the operator may no longer want the action.
@@ -220,7 +220,7 @@ class RedriveRun:
                 if not handle.done():
                     self._client.abandon(handle)
         # A shard may have refused the repeat of a request whose first copy had taken effect.
-        refused = [one for one in batch if answers[one.transaction].done is ActionStatus.REFUSED]
+        refused = [one for one in chunk if answers[one.transaction].done is ActionStatus.REFUSED]
         return answers | (self._settled_by_log(refused) if refused else {})
 
     def _request(self, match: Selected) -> Handle:

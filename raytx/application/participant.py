@@ -236,7 +236,7 @@ class ParticipantSpec(msgspec.Struct, frozen=True):
 
 
 class Mail(NamedTuple):
-    """An encoded `ReplyBatch` that one call of `LocalParticipant.run_round` sends to one peer."""
+    """An encoded `ReplyBundle` that one call of `LocalParticipant.run_round` sends to one peer."""
 
     peer: str
     payload: bytes
@@ -300,10 +300,10 @@ class LocalParticipant(Protocol):
         """Return the stored `LockRow` of each locking step."""
 
     def arrive(self, payload: bytes) -> None:
-        """Receive an encoded `CommandBatch`."""
+        """Receive an encoded `CommandBundle`."""
 
     def run_round(self, wall_ms: int, now_ms: int) -> list[Mail]:
-        """Handle the waiting messages as one batch, and return replies that are already durable.
+        """Handle the waiting messages as one round, and return replies that are already durable.
 
         Args:
             wall_ms: Unix ms.

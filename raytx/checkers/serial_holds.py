@@ -14,8 +14,8 @@ from raytx.actors.runtime.handler_state.quantities import (
     checked_quantity,
 )
 from raytx.actors.runtime.handler_state.state import (
-    BatchState,
     OperationState,
+    RoundState,
     decode_value,
     encode_quantity,
 )
@@ -34,7 +34,7 @@ class HeldChange(NamedTuple):
     # The lowest floor of the takes from each quantity.
     floors: dict[str, float]
 
-    def apply(self, state: BatchState) -> None:
+    def apply(self, state: RoundState) -> None:
         state.writes.update(self.writes)
         for key, delta in self.deltas.items():
             before = state.value(key)
@@ -59,7 +59,7 @@ class SerialState(OperationState):
 
     def __init__(
         self,
-        layer: BatchState,
+        layer: RoundState,
         held: Callable[[str], tuple[int, int]],
         is_refused: Callable[[], bool],
         written: Collection[str],
@@ -170,7 +170,7 @@ class SerialHolds:
         transaction: str,
         changes: Sequence[HeldChange],
         unsettled: Collection[str] | None,
-        committed: Mapping[str, BatchState],
+        committed: Mapping[str, RoundState],
     ) -> None:
         """Give a flow a new hold, which covers every state to which an undo could return."""
         kept: list[HeldChange] = []
@@ -226,7 +226,7 @@ def removed_by(changes: Sequence[HeldChange]) -> dict[Place, int]:
     return {place: max(-delta, 0) for place, delta in net.items() if place not in written}
 
 
-def _without_vanished(changes: list[HeldChange], committed: BatchState) -> list[HeldChange]:
+def _without_vanished(changes: list[HeldChange], committed: RoundState) -> list[HeldChange]:
     """Leave out the keys that are absent both before and after the changes."""
     after = committed.layered({}, [])
     for change in changes:

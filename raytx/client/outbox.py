@@ -15,7 +15,7 @@ from raytx.client.handle import Handle, Pending
 from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, unreachable_error
 from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, tagged
 from raytx.patience import Patience
-from raytx.rpc.batching import BATCH_MAX
+from raytx.rpc.bundling import BUNDLE_MAX
 from raytx.telemetry.event_log import tell_program
 from raytx.wire.messages import SubmitRequest
 
@@ -154,9 +154,9 @@ class Outbox:
             return patience.is_over() or time.monotonic() > present_s + ABSENT_S
 
         for _ in range(ROUNDS_MAX):
-            # Ask about one batch at a time, because submits that wait for admission are polled.
+            # Ask about one bundle at a time, because submits that wait for admission are polled.
             receipts = (_receipt(connection, handle) for handle in self._unconfirmed(connection))
-            asked = deque(islice(receipts, BATCH_MAX))
+            asked = deque(islice(receipts, BUNDLE_MAX))
             if not asked:
                 return
             while asked:

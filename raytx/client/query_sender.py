@@ -28,14 +28,14 @@ from raytx.errors import (
     unreachable_error,
 )
 from raytx.limits import ECHO_CHARS_MAX, clipped
-from raytx.rpc.batching import BatchingClient, Channel
+from raytx.rpc.bundling import BundlingClient, Channel
 from raytx.rpc.transport import ActorPort
 from raytx.wire.messages import (
     SCHEMA_VERSION,
     Position,
-    QueryBatch,
+    QueryBundle,
     QueryReply,
-    QueryReplyBatch,
+    QueryReplyBundle,
     QueryRequest,
 )
 from raytx.wire.records import encode
@@ -48,7 +48,7 @@ RETRY_AFTER_MS = 100
 # timeout is always kept.
 QUERY_S_DEFAULT = 30.0
 
-_REPLIES = msgspec.msgpack.Decoder(QueryReplyBatch)
+_REPLIES = msgspec.msgpack.Decoder(QueryReplyBundle)
 _POSITIONS = msgspec.msgpack.Decoder(Position)
 _NUMBER = attrgetter("number")
 
@@ -93,7 +93,7 @@ class QuerySender:
         self._woken = False
         self._failure = ""
         # The remaining attributes are used only on the event loop.
-        self._clients: dict[str, BatchingClient[QueryRequest, QueryReply]] = {}
+        self._clients: dict[str, BundlingClient[QueryRequest, QueryReply]] = {}
         self._timers: dict[int, asyncio.TimerHandle] = {}
         # For each service, the reason why the last call to that service got no answer.
         self._problems: dict[str, str] = {}
@@ -158,7 +158,7 @@ class QuerySender:
                 )
         for service, queries in by_service.items():
             if service not in self._clients:
-                self._clients[service] = BatchingClient(
+                self._clients[service] = BundlingClient(
                     self._port(service), _QueryChannel(self, service)
                 )
             self._clients[service].send(queries)
@@ -266,7 +266,7 @@ class SnapshotReader:
     ) -> None:
         """Collect a service's replies, and ask again for those that did not fit into one answer."""
         while requests:
-            payload = encode(QueryBatch(SCHEMA_VERSION, requests, position))
+            payload = encode(QueryBundle(SCHEMA_VERSION, requests, position))
             found = _REPLIES.decode(await self._port(service).call(payload)).replies
             ready = {reply.number: reply for reply in found if reply.code != ErrorCode.NOT_READY}
             # The attempt fails if no reply is ready, or if one has expired.
@@ -307,7 +307,7 @@ class _QueryChannel(Channel[QueryRequest, QueryReply]):
         self._service = service
 
     def encode(self, operations: list[QueryRequest]) -> bytes:
-        return encode(QueryBatch(SCHEMA_VERSION, operations))
+        return encode(QueryBundle(SCHEMA_VERSION, operations))
 
     def decode(self, answer: bytes) -> tuple[str, list[QueryReply], int]:
         # The answer has neither a session id nor a count of sent results.

@@ -1,4 +1,4 @@
-"""What the starts of one connection share, so that a large batch of them stays cheap."""
+"""What the starts of one connection share, so that a large number of them stays cheap."""
 
 import asyncio
 from collections import defaultdict

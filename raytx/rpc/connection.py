@@ -15,7 +15,7 @@ from typing import Protocol, cast
 
 from raytx.errors import ErrorCode, IndefiniteError, unreachable_error
 from raytx.lending.silence.sockets import DriverSocket
-from raytx.rpc.batching import Deadlines
+from raytx.rpc.bundling import Deadlines
 from raytx.rpc.framing import (
     ADDRESSES,
     ENVELOPE_BYTES,

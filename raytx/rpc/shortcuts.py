@@ -1,16 +1,16 @@
 """Passes operations and results directly between a client and a server on one event loop.
 
-Batching spreads the cost of a call between processes. Within one process, it would only make
+Bundling spreads the cost of a call between processes. Within one process, it would only make
 operations wait for each other. A shortcut loses a message only if one of its ends has ended.
 
 The client still keeps an ordinary call open while it has outstanding operations. That call fails if
-the server ends, and the client then sends them all again, as `batching` describes.
+the server ends, and the client then sends them all again, as `bundling` describes.
 """
 
 from collections.abc import Callable
 from typing import Protocol
 
-from raytx.rpc.batching import BatchingClient, Channel
+from raytx.rpc.bundling import BundlingClient, Channel
 from raytx.rpc.transport import ActorPort
 
 Receive = Callable[[bytes], None]
@@ -26,7 +26,7 @@ class Shortcut(Protocol):
         """Deliver a call's payload soon. From then on, `receive` gets all the session's answers."""
 
 
-class ShortcutClient[Op, Result](BatchingClient[Op, Result]):
+class ShortcutClient[Op, Result](BundlingClient[Op, Result]):
     """Uses the shortcut once an ordinary call has begun a session."""
 
     def __init__(self, port: ActorPort, channel: Channel[Op, Result], shortcut: Shortcut) -> None:

@@ -31,7 +31,7 @@ from raytx.wire.log_messages import (
     TakeReply,
     TakeRequest,
 )
-from raytx.wire.messages import CommandBatch, Inquiry, Position
+from raytx.wire.messages import CommandBundle, Inquiry, Position
 from raytx.wire.records import Decision, FlowRecords, StoredTransaction, encode
 
 LOG_ACTOR = "log"
@@ -40,7 +40,7 @@ CALL_S_MAX = 30.0
 INQUIRE_S_MAX = 3.0
 RETRY_S = 0.05
 
-_COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
+_COMMANDS = msgspec.msgpack.Decoder(CommandBundle)
 _LOADED = msgspec.msgpack.Decoder(list[StoredTransaction | SpentKey | str] | None)
 _TAKE = msgspec.msgpack.Decoder(TakeReply)
 _APPEND = msgspec.msgpack.Decoder(AppendReply)
@@ -126,7 +126,7 @@ class RemoteLog:
         self._follow_reload = make_port(LOG_ACTOR, "follow_reload")
 
     async def append(self, request: AppendRequest) -> AppendReply:
-        """Append a batch. A failed append may still be durable, so retry with the same batch."""
+        """Append a group. A failed append may still be durable, so retry with the same group."""
         return _APPEND.decode(await self._append.call(encode(request)))
 
     async def take(self, request: TakeRequest) -> TakeReply:
@@ -203,7 +203,7 @@ class RemoteOwners:
         # Each partition's owning shard and its epoch, as last reported by the log.
         self._owners: dict[int, tuple[int, int]] = {}
 
-    async def ask(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
+    async def ask(self, inquiries: list[Inquiry]) -> list[CommandBundle]:
         """Ask the owning shards what to do with rows that are in doubt.
 
         A shard that does not answer delays the other shards' answers by at most `INQUIRE_S_MAX`,
@@ -222,7 +222,7 @@ class RemoteOwners:
             )
         return answers
 
-    async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
+    async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBundle]:
         """Like `ask`, but for the frequent, routine inquiries about holders of contended locks.
 
         An owner is looked up again only if the service has seen a later epoch of its partition, or
@@ -286,7 +286,7 @@ class RemoteOwners:
 
     async def _ask(
         self, inquiries: list[Inquiry], shard_of: Callable[[int], Awaitable[int]]
-    ) -> tuple[list[CommandBatch], list[IndefiniteError]]:
+    ) -> tuple[list[CommandBundle], list[IndefiniteError]]:
         by_partition: dict[int, list[Inquiry]] = {}
         for inquiry in inquiries:
             by_partition.setdefault(partition_of(inquiry.transaction), []).append(inquiry)
@@ -300,7 +300,7 @@ class RemoteOwners:
             if shard >= 0:
                 by_shard.setdefault(shard, []).extend(by_partition[partition])
         answers = await _answered(
-            {shard: partial(self._inquire, shard, batch) for shard, batch in by_shard.items()},
+            {shard: partial(self._inquire, shard, bundle) for shard, bundle in by_shard.items()},
             silent,
         )
         # Look up the owner again next time if this shard was silent or disowned a partition. After
@@ -320,7 +320,7 @@ class RemoteOwners:
         self._owners[partition] = shard, int(owner["epoch"])
         return shard
 
-    async def _inquire(self, shard: int, inquiries: list[Inquiry]) -> CommandBatch:
+    async def _inquire(self, shard: int, inquiries: list[Inquiry]) -> CommandBundle:
         method = self._shards.get(shard)
         if method is None:
             method = self._shards[shard] = self._make_port(shard_actor(shard), "inquire")

@@ -20,7 +20,7 @@ from raytx.application.app import App, load_app
 from raytx.definitions.settings import LogLevel, Transport, unpack_settings
 from raytx.errors import DefiniteError, IndefiniteError
 from raytx.patience import stretched
-from raytx.rpc.batching import LONG_POLL_S
+from raytx.rpc.bundling import LONG_POLL_S
 from raytx.rpc.server import Endpoint
 from raytx.rpc.shortcuts import Shortcut
 from raytx.rpc.transport import MakePort

@@ -25,7 +25,7 @@ from raytx.definitions.settings import BreakerPolicy
 
 # A failing service's replies are counted in windows of this length.
 WINDOW_MS = 5_000
-# A single failed batch must not be enough to open the breaker.
+# A single failed bundle must not be enough to open the breaker.
 WINDOW_MS_MIN = 1_000
 # The breaker opens if at most one reply in five was good.
 FAILURES_PER_GOOD_MIN = 4

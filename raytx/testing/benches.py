@@ -11,7 +11,7 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.handler_state.holds import Holds
 from raytx.actors.runtime.handler_state.quantities import AmountError
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState, QueryState, State
+from raytx.actors.runtime.handler_state.state import OperationState, QueryState, RoundState, State
 from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outside, run_handler
 from raytx.actors.runtime.handlers.lost_changes import refusing_lost_changes
 from raytx.actors.runtime.locking.keys_used import KeysUsed
@@ -376,7 +376,7 @@ class PlainState(OperationState):
     """
 
     def __init__(self) -> None:
-        self._stored_nothing = BatchState(lambda _key: None, tuple)
+        self._stored_nothing = RoundState(lambda _key: None, tuple)
         super().__init__(self._stored_nothing)
 
     def snapshot(self) -> dict[str, bytes]:
@@ -393,8 +393,8 @@ class PlainState(OperationState):
         layer = self.layer()
         return QueryState(layer.value, layer.keys, layer.scan, holds)
 
-    def layer(self) -> BatchState:
-        """Return a batch state on top of the current values."""
+    def layer(self) -> RoundState:
+        """Return a `RoundState` on top of the current values."""
         if self._index is None:
             self._index = []
         return self._stored_nothing.layered(self._writes, self._index)

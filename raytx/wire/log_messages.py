@@ -85,9 +85,9 @@ class EpochRecord(Wire, frozen=True):
 
 
 class AppendRequest(Wire, frozen=True):
-    """A batch of records to store.
+    """A group of records to store.
 
-    The log drops the whole batch if it has already processed the same or a higher sequence from the
+    The log drops the whole group if it has already processed the same or a higher sequence from the
     same incarnation.
     """
 

@@ -404,7 +404,7 @@ class Reply(Wire, frozen=True):
         return self.reason_code == Reason.PASSING_ERROR
 
 
-class CommandBatch(Wire, frozen=True):
+class CommandBundle(Wire, frozen=True):
     """What a shard sends to a participant in one call."""
 
     schema: int
@@ -434,12 +434,12 @@ class CommandBatch(Wire, frozen=True):
     waiters: list[Waiter] = []
 
 
-class ReplyBatch(Wire, frozen=True):
+class ReplyBundle(Wire, frozen=True):
     """The answers that were ready when the participant answered the call."""
 
     schema: int
     replies: list[Reply]
-    # The session id; see `raytx.rpc.batching.BatchingServer`.
+    # The session id; see `raytx.rpc.bundling.BundlingServer`.
     conversation: str = ""
 
 
@@ -447,7 +447,7 @@ class Topic(IntEnum):
     """What an inquiry asks for. Services ask for a decision, and other shards for the rest."""
 
     DECISION = 0
-    # Answered in `CommandBatch.holders`, and `CommandBatch.waiters`.
+    # Answered in `CommandBundle.holders`, and `CommandBundle.waiters`.
     HOLDER = 1
     WAITER = 2
     # These need no answer: a background transaction, or a caller, is waiting for a holder's turn.
@@ -699,7 +699,7 @@ class QueryRequest(Wire, frozen=True):
     is_typed: bool = False
 
 
-class QueryBatch(Wire, frozen=True):
+class QueryBundle(Wire, frozen=True):
     schema: int
     queries: list[QueryRequest]
     # If given, all the queries run on the state at this position.
@@ -723,12 +723,12 @@ class QueryReply(Wire, frozen=True):
     is_migrating: bool = False
 
 
-class QueryReplyBatch(Wire, frozen=True):
+class QueryReplyBundle(Wire, frozen=True):
     schema: int
     replies: list[QueryReply]
 
 
-class ClientBatch(Wire, frozen=True):
+class ClientBundle(Wire, frozen=True):
     """What a client sends to a shard in one call."""
 
     schema: int
@@ -743,7 +743,7 @@ class ClientBatch(Wire, frozen=True):
 
     @property
     def empty(self) -> bool:
-        """Whether the batch has no requests, and only fetches answers."""
+        """Whether the bundle has no requests, and only fetches answers."""
         return not (self.submits or self.cancels or self.lookups or self.acts or self.signals)
 
 
@@ -841,7 +841,7 @@ class OutcomeMessage(Wire, frozen=True):
         return self.reason_code or Reason.OTHER
 
 
-class OutcomeBatch(Wire, frozen=True):
+class OutcomeBundle(Wire, frozen=True):
     """The answers that were ready when the shard answered the client's call."""
 
     schema: int
@@ -849,27 +849,27 @@ class OutcomeBatch(Wire, frozen=True):
     # For each flow that the shard has no room for, how many ms the client should wait before
     # submitting that flow.
     full_ms: dict[str, int] = {}
-    # The session id; see `raytx.rpc.batching.BatchingServer`.
+    # The session id; see `raytx.rpc.bundling.BundlingServer`.
     conversation: str = ""
-    # How many outcomes the shard has sent in this session, including this batch.
+    # How many outcomes the shard has sent in this session, including this bundle.
     sent: int = 0
 
 
-def decode_batch[B: (CommandBatch, QueryBatch)](
+def decode_bundle[B: (CommandBundle, QueryBundle)](
     decoder: msgspec.msgpack.Decoder[B], payload: bytes
 ) -> B:
-    """Decode a batch of messages.
+    """Decode a bundle of messages.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT if the payload is not a batch of the expected type, or has a
+        DefiniteError: E_INVALID_INPUT if the payload is not a bundle of the expected type, or has a
             different schema version.
     """
     try:
-        batch = decoder.decode(payload)
+        bundle = decoder.decode(payload)
     except msgspec.DecodeError as error:
         raise invalid_input(f"not a batch of messages: {error}") from None
-    if batch.schema != SCHEMA_VERSION:
+    if bundle.schema != SCHEMA_VERSION:
         raise invalid_input(
-            f"the batch has schema {batch.schema}, but this program expects {SCHEMA_VERSION}"
+            f"the batch has schema {bundle.schema}, but this program expects {SCHEMA_VERSION}"
         )
-    return batch
+    return bundle

@@ -88,7 +88,7 @@ def log_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
         )
     ]
 
-    def batch(now_ms: int) -> list[Record]:
+    def group(now_ms: int) -> list[Record]:
         records: list[Record] = []
         for _ in range(draw.randrange(1, 4)):
             txn = make_id(now_ms, 7, 1, next(counter))
@@ -123,7 +123,7 @@ def log_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
                 shard=0,
                 incarnation="first",
                 sequence=next(sequence),
-                records=[EpochRecord(1, record) for record in batch(now_ms)],
+                records=[EpochRecord(1, record) for record in group(now_ms)],
             )
             script.append(
                 lambda store, request=request, now_ms=now_ms: store.append([request], now_ms)
@@ -142,7 +142,7 @@ def store_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
     counter = itertools.count(1)
     open_holds: list[int] = []
 
-    def batch(number: int) -> Callable[[Store], object]:
+    def round_of(number: int) -> Callable[[Store], object]:
         new = [next(counter) for _ in range(draw.randrange(1, 4))]
         finished = [held_before for held_before in open_holds if draw.random() < 0.4]
         for held_before in finished:
@@ -162,7 +162,7 @@ def store_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
             watermark_ms = NOW + number
             script.append(lambda store, watermark_ms=watermark_ms: _purge(store, watermark_ms))  # type: ignore[misc]
         else:
-            script.append(batch(number))
+            script.append(round_of(number))
     return Story(
         VAULT,
         lambda disk: with_frequent_checkpoints(open_store(disk, reserved)),

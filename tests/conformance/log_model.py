@@ -146,7 +146,7 @@ class LogModel:
         return found
 
     def append(self, request: AppendRequest) -> list[AppendResult] | None:
-        """Store a batch; None if its sequence is stale."""
+        """Store a group; None if its sequence is stale."""
         incarnation, sequence = self.newest.get(request.shard, ("", 0))
         if incarnation == request.incarnation:
             if request.sequence <= sequence:

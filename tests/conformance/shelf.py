@@ -1,4 +1,4 @@
-"""The service whose batches the conformance suite runs."""
+"""The service whose rounds the conformance suite runs."""
 
 from __future__ import annotations
 

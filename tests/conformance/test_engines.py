@@ -10,8 +10,8 @@ from inspect import getmembers
 import pytest
 
 from conformance.engines import DAY_MS, START_MS, TEXTS, same
-from conformance.log_batches import CODES, SAGAS, STEPS, id_of, run_log
-from conformance.service_batches import run_service
+from conformance.log_groups import CODES, SAGAS, STEPS, id_of, run_log
+from conformance.service_rounds import run_service
 from raytx.actors.runtime.steps.ledger import RowState
 from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
@@ -44,10 +44,10 @@ def test_a_service_reads_its_own_commits(engine, name, seed) -> None:
 def test_log_readers_agree_across_engines(engine, seed) -> None:
     found = []
     for one in map(engine, ("postgres", "sqlite")):
-        batches = run_log(one, seed, actions=10, purges=False)
+        groups = run_log(one, seed, actions=10, purges=False)
         with closing(one.read_log()) as reader:
             listed = {"with_values": [(list(reader.iterate()),)]}
-            found.append(answers(reader, log_calls(batches) | listed))
+            found.append(answers(reader, log_calls(groups) | listed))
             found[-1] += [reader.watermark_ms, reader.last_record, reader.end]
     same("answers", *found)
 
@@ -58,15 +58,15 @@ def test_log_readers_agree_across_engines(engine, seed) -> None:
 def test_service_replies_and_readers_agree_across_engines(engine, name, seed) -> None:
     found = []
     for one in map(engine, (name, "sqlite")):
-        batches = run_service(one, seed, actions=8, purges=False)
-        calls = {"rows": [(), *zip(batches.ids)], "rows_of": [([],), (batches.ids[::-1],)]}
+        rounds = run_service(one, seed, actions=8, purges=False)
+        calls = {"rows": [(), *zip(rounds.ids)], "rows_of": [([],), (rounds.ids[::-1],)]}
         calls |= {
             method: [()]
             for method in ("states", "audit", "held", "locks", "state", "epochs", "purged")
         }
         calls["own_audit"] = [({"key": 1},)]
         with closing(one.read_service()) as reader:
-            found.append((batches.replies, answers(reader, calls)))
+            found.append((rounds.replies, answers(reader, calls)))
     (replies, read), (expected_replies, expected) = found
     same("replies", replies, expected_replies)
     # The reader of a journal has only the methods that the simulator needs
@@ -136,10 +136,10 @@ def answer(reader, method: str, arguments: tuple) -> object:
     return list(found) if isinstance(found, Iterator) else found
 
 
-def log_calls(batches) -> dict[str, list[tuple]]:
+def log_calls(groups) -> dict[str, list[tuple]]:
     """The arguments to try, by method of `LogReader`."""
-    rng = batches.rng
-    model = batches.model
+    rng = groups.rng
+    model = groups.model
     ids = [*rng.sample(list(model.transactions), 8), "0" * 32]
     keys = [*list(model.keys)[:5], *TEXTS]
     texts = [*keys, *ids[-2:], ids[0][:6], ids[0].upper(), "", "\ud800"]

@@ -71,7 +71,7 @@ def test_sleepers_are_counted_without_reading_them(name, request, monkeypatch) -
     brief = log.id()
     log.append(event(signalled), Woken(signalled, 1, NOW))
     log.append(decided(cancelled, ABORT), Ended(cancelled, NOW))
-    # One flow wakes and sleeps in the same batch, and another sleeps and wakes
+    # One flow wakes and sleeps in the same group, and another sleeps and wakes
     log.append(event(again), Woken(again, 1, NOW), wait(again, 2))
     log.append(flow_begun(brief), step(brief), wait(brief, 1), event(brief), Woken(brief, 1, NOW))
     assert log.store.sleeper_counts == log.store.tables.count_sleepers() == {("order", 1): 3}

@@ -99,7 +99,7 @@ DATABASE_LAYERS = (
 )
 RUNTIME_LAYERS = (
     *("handler_state", "steps", "stored_state", "handlers", "providers", "subflows"),
-    *("queries", "batches", "turns", "locking"),
+    *("queries", "rounds", "turns", "locking"),
     *(f"databases.{name}" for name in DATABASE_LAYERS),
     *("sql", "service_kinds", "migrations", "under_test", "metrics", "tracing", "inquiries"),
     *("process", "participant_actor", "service_actor", "database_actor", "worker_actor"),

@@ -10,8 +10,8 @@ from psycopg import Connection
 from pydantic import BaseModel
 
 from raytx import FaultSettings, NotYet, Refused, ServiceAudit, SqlService
-from raytx.actors.runtime.batches.batch import run_batch
-from raytx.actors.runtime.sql.sql_runner import SqlBatchRunner, queries_on, with_connection
+from raytx.actors.runtime.rounds.round_runner import run_round
+from raytx.actors.runtime.sql.sql_runner import SqlRoundRunner, queries_on, with_connection
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -118,11 +118,11 @@ class SqlOwner:
         operations = with_connection(self.service.bound)
         if faults:
             operations = FaultyService(operations, faults, 1).bound
-        self.runner = SqlBatchRunner(self.service, operations, self.store)
+        self.runner = SqlRoundRunner(self.service, operations, self.store)
 
     def run(self, *steps: int | Work, now_ms: int = NOW_MS) -> list[Status | None]:
         works = [work(one) if isinstance(one, int) else one for one in steps]
-        outcomes = run_batch(self.runner, self.store, works, Retention(), now_ms)
+        outcomes = run_round(self.runner, self.store, works, Retention(), now_ms)
         self.replies = [outcome.reply for outcome in outcomes]
         return [reply and reply.status for reply in self.replies]
 

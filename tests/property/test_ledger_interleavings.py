@@ -9,8 +9,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from pydantic import BaseModel
 
 from property.memory_directory import RESERVED_BYTES, memory_directory
-from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.handler_state.state import OperationState, RoundState
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -89,22 +89,22 @@ class Interleavings(RuleBasedStateMachine):
         self.store = Store(
             SqliteServiceTables(self.path, "shelf", "run", reserved_bytes=RESERVED_BYTES)
         )
-        self.runner = BatchRunner("shelf", self.service.bound, self.store)
+        self.runner = RoundRunner("shelf", self.service.bound, self.store)
 
-    @rule(batch=st.lists(MESSAGES, min_size=1, max_size=8))
-    def messages(self, batch):
-        works = [Work(message(*one), "peer") for one in batch]
+    @rule(sent=st.lists(MESSAGES, min_size=1, max_size=8))
+    def messages(self, sent):
+        works = [Work(message(*one), "peer") for one in sent]
         outcomes = self.runner.run(works, Retention(), 1)
         assert len(outcomes) == len(works)
         for outcome in outcomes:
             self.check(outcome.reply)
 
-    @rule(batch=st.lists(MESSAGES, min_size=1, max_size=4))
-    def crash_before_the_commit(self, batch):
-        """The process dies after it has run the batch and before the commit."""
+    @rule(sent=st.lists(MESSAGES, min_size=1, max_size=4))
+    def crash_before_the_commit(self, sent):
+        """The process dies after it has run the round and before the commit."""
         self.store.commit = lambda *_, **__: (_ for _ in ()).throw(InterruptedError)
         with contextlib.suppress(InterruptedError):
-            self.runner.run([Work(message(*one), "peer") for one in batch], Retention(), 1)
+            self.runner.run([Work(message(*one), "peer") for one in sent], Retention(), 1)
         self.store.close()
         self.open()
 
@@ -131,7 +131,7 @@ class Interleavings(RuleBasedStateMachine):
         reader = self.service.reader(SqliteServiceSnapshot(self.path))
         states = {row.transaction: row.state for row in reader.rows()}
         reader.close()
-        state = OperationState(BatchState(self.store.value, self.store.sorted_keys))
+        state = OperationState(RoundState(self.store.value, self.store.sorted_keys))
         held = sum(quantity(n) for n in range(TRANSACTIONS) if states.get(txn(n)) == "PREPARED")
         sold = sum(quantity(n) for n in range(TRANSACTIONS) if states.get(txn(n)) == "COMMITTED")
         assert state.get("reserved", 0) == held

@@ -7,7 +7,7 @@ from typing import Final
 from seeded.patching import Bug, Edit
 
 _LOG_STORE = "raytx.orchestrator.transaction_log.store:LogStore"
-_APPEND_BATCH = "raytx.orchestrator.transaction_log.append:AppendBatch"
+_APPEND_GROUP = "raytx.orchestrator.transaction_log.append:AppendGroup"
 _RECOVERY = "raytx.orchestrator.core.recovery.recovery:Recovery"
 _LOG_CONTENTS = "raytx.storage.memory.log_tables:LogContents"
 _WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
@@ -38,7 +38,7 @@ LOG: Final = (
         "appends of a fenced shard are stored",
         (
             Edit(
-                f"{_APPEND_BATCH}.apply",
+                f"{_APPEND_GROUP}.apply",
                 " or owner.epoch != epoch or owner.incarnation != incarnation",
                 "",
             ),
@@ -53,7 +53,7 @@ LOG: Final = (
         "fingerprint ignored at the log",
         "a submit with the same key and another input gets the outcome of the first",
         (
-            Edit(f"{_APPEND_BATCH}._bound_elsewhere", "BOUND if fits else", "BOUND if True else"),
+            Edit(f"{_APPEND_GROUP}._bound_elsewhere", "BOUND if fits else", "BOUND if True else"),
             Edit(f"{_RECOVERY}.fitting", "subscriber.fits(stored.begun.fingerprint) or", "True or"),
         ),
     ),
@@ -62,7 +62,7 @@ LOG: Final = (
         "a key whose transaction was aborted is bound to a new one",
         (
             Edit(
-                f"{_APPEND_BATCH}._begin",
+                f"{_APPEND_GROUP}._begin",
                 "if bound is not None:",
                 "if bound is not None and self._load(bound).state is not TransactionState.ABORTED:",
             ),
@@ -73,7 +73,7 @@ LOG: Final = (
         "a submit that was overtaken by its cancel runs",
         (
             Edit(
-                f"{_APPEND_BATCH}._store_begun",
+                f"{_APPEND_GROUP}._store_begun",
                 "self._changes.keys.append(",
                 "record.flow and self._changes.keys.append(",
             ),
@@ -135,7 +135,7 @@ LOG: Final = (
         "appends of a fenced shard are stored",
         (
             Edit(
-                f"{_APPEND_BATCH}.apply",
+                f"{_APPEND_GROUP}.apply",
                 " or owner.epoch != epoch or owner.incarnation != incarnation",
                 "",
             ),
@@ -151,21 +151,21 @@ LOG: Final = (
     Bug(
         "real log: the second decision wins",
         "a later decision replaces the first",
-        (Edit(f"{_APPEND_BATCH}._decided", "if transaction.decided is None:", "if True:"),),
+        (Edit(f"{_APPEND_GROUP}._decided", "if transaction.decided is None:", "if True:"),),
         "log",
     ),
     Bug(
         "real log: fingerprint ignored",
         "a submit with the same key and another input joins the first",
-        (Edit(f"{_APPEND_BATCH}._bound_elsewhere", "BOUND if fits else", "BOUND if True else"),),
+        (Edit(f"{_APPEND_GROUP}._bound_elsewhere", "BOUND if fits else", "BOUND if True else"),),
         "log",
     ),
     Bug(
         "real log: a cancel does not bind its key",
-        "the key of a cancel is free again after its batch",
+        "the key of a cancel is free again after its append group",
         (
             Edit(
-                f"{_APPEND_BATCH}._store_begun",
+                f"{_APPEND_GROUP}._store_begun",
                 "self._changes.keys.append(",
                 "record.flow and self._changes.keys.append(",
             ),
@@ -187,7 +187,7 @@ LOG: Final = (
     Bug(
         "real log: Begun of an old epoch",
         "an id may be of any epoch",
-        (Edit(f"{_APPEND_BATCH}._begins_now", "return epoch_of(", "return True or epoch_of("),),
+        (Edit(f"{_APPEND_GROUP}._begins_now", "return epoch_of(", "return True or epoch_of("),),
         "log",
     ),
     Bug(
@@ -195,7 +195,7 @@ LOG: Final = (
         "a transaction may end undecided",
         (
             Edit(
-                f"{_APPEND_BATCH}._end",
+                f"{_APPEND_GROUP}._end",
                 "if transaction.decided is None: return UNKNOWN",
                 "if transaction.decided is None:\n        return STORED",
             ),
@@ -221,7 +221,7 @@ LOG: Final = (
         "the log does not compare a resolution with its decision",
         (
             Edit(
-                f"{_APPEND_BATCH}._resolve",
+                f"{_APPEND_GROUP}._resolve",
                 "transaction.decided.decision is not record.decision",
                 "False",
             ),
@@ -255,19 +255,19 @@ LOG: Final = (
     Bug(
         "an early event does not wake its flow",
         "a wait is not due although its event has arrived",
-        (Edit(f"{_APPEND_BATCH}._sleep", "wake_ms = WAKE_SIGNALLED", "pass"),),
+        (Edit(f"{_APPEND_GROUP}._sleep", "wake_ms = WAKE_SIGNALLED", "pass"),),
         "generated",
     ),
     Bug(
         "a wake ignores the event",
         "the flow sees a timeout instead of its event",
-        (Edit(f"{_APPEND_BATCH}._wake", "by_event=by_event", "by_event=False"),),
+        (Edit(f"{_APPEND_GROUP}._wake", "by_event=by_event", "by_event=False"),),
         "generated",
     ),
     Bug(
         "a repeated wake is refused",
         "a shard that lost the first answer never resumes the flow",
-        (Edit(f"{_APPEND_BATCH}._wake", "if is_repeat else", "if False else"),),
+        (Edit(f"{_APPEND_GROUP}._wake", "if is_repeat else", "if False else"),),
         "generated",
     ),
     Bug(
@@ -285,7 +285,7 @@ LOG: Final = (
     Bug(
         "a repeated stage is stored twice",
         "a replay sees the stage twice",
-        (Edit(f"{_APPEND_BATCH}._stage", "if record.number < transaction.stages:", "if False:"),),
+        (Edit(f"{_APPEND_GROUP}._stage", "if record.number < transaction.stages:", "if False:"),),
         "generated",
     ),
     Bug(
@@ -293,7 +293,7 @@ LOG: Final = (
         "a decision does not make a sleeper due",
         (
             Edit(
-                f"{_APPEND_BATCH}._decided",
+                f"{_APPEND_GROUP}._decided",
                 "self._make_due(record.transaction, WAKE_CANCELLED)",
                 "pass",
             ),
@@ -303,7 +303,7 @@ LOG: Final = (
     Bug(
         "another body of an event is accepted",
         "a second body is not reported as a conflict",
-        (Edit(f"{_APPEND_BATCH}._store_event", "if is_repeat else", "if True else"),),
+        (Edit(f"{_APPEND_GROUP}._store_event", "if is_repeat else", "if True else"),),
         "generated",
     ),
     Bug(

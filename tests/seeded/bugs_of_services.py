@@ -8,7 +8,7 @@ from raytx.actors.runtime.steps.ledger import Action, RowState
 from raytx.wire.messages import Kind
 from seeded.patching import Bug, Cell, Edit
 
-_BATCH_RUNNER = "raytx.actors.runtime.batches.batch:BatchRunner"
+_ROUND_RUNNER = "raytx.actors.runtime.rounds.round_runner:RoundRunner"
 _MEMORY_TABLES = "raytx.storage.memory.tables:MemoryTables"
 _STORE = "raytx.actors.runtime.stored_state.store:Store"
 _INQUIRER = "raytx.actors.runtime.inquiries.inquirer:Inquirer"
@@ -37,13 +37,13 @@ SERVICES: Final = (
         "a late prepare removes the tombstone: the next one is run",
         (
             Edit(
-                f"{_BATCH_RUNNER}._handle",
+                f"{_ROUND_RUNNER}._handle",
                 "retention = self._store.retention",
                 "retention = self._store.retention\n"
                 "    row = None if vars(self).pop(str(key), False) else row",
             ),
             Edit(
-                f"{_BATCH_RUNNER}._handle",
+                f"{_ROUND_RUNNER}._handle",
                 "if run is None:",
                 "if action is Action.LATE_PREPARE:\n"
                 "        vars(self)[str(key)] = True\n"
@@ -61,9 +61,9 @@ SERVICES: Final = (
         "rows are looked up by attempt",
         (
             Edit(
-                f"{_BATCH_RUNNER}._handle",
-                "row = batch.changed.get(key) or batch.loaded.get(key)",
-                "row = batch.changed.get(key) or batch.loaded.get(key)\n"
+                f"{_ROUND_RUNNER}._handle",
+                "row = this_round.changed.get(key) or this_round.loaded.get(key)",
+                "row = this_round.changed.get(key) or this_round.loaded.get(key)\n"
                 "    row = None if row and command.kind is Kind.PREPARE and row.attempts < "
                 "command.attempt else row",
             ),
@@ -85,7 +85,7 @@ SERVICES: Final = (
         (
             Cell(RowState.COMMITTED, Kind.COMMIT, Action.RUN_COMMIT),
             Edit(
-                f"{_BATCH_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""
+                f"{_ROUND_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""
             ),
         ),
     ),
@@ -95,7 +95,7 @@ SERVICES: Final = (
         (
             Cell(RowState.ROLLED_BACK, Kind.ROLLBACK, Action.RUN_ROLLBACK),
             Edit(
-                f"{_BATCH_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""
+                f"{_ROUND_RUNNER}._finish", "assert row.state is RowState.PREPARED, row.state", ""
             ),
         ),
     ),
@@ -109,10 +109,10 @@ SERVICES: Final = (
         "NotYet becomes a durable refusal instead of being tried again",
         (
             Edit(
-                f"{_BATCH_RUNNER}._prepare",
+                f"{_ROUND_RUNNER}._prepare",
                 "return _not_yet(command, result)",
-                'return batch.vote(command, ledger.refused(command, "NOT_YET", result.reason, '
-                "batch.now_ms))",
+                'return this_round.vote(command, ledger.refused(command, "NOT_YET", result.reason, '
+                "this_round.now_ms))",
             ),
         ),
         "trip",
@@ -134,9 +134,11 @@ SERVICES: Final = (
         "a restarted service has forgotten which epochs it has seen",
         (
             Edit(
-                f"{_BATCH_RUNNER}.run",
-                "self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)",
-                "self._store.write(batch.changed, batch.loaded, batch.state.writes, {})",
+                f"{_ROUND_RUNNER}.run",
+                "self._store.write(this_round.changed, this_round.loaded, "
+                "this_round.state.writes, epochs)",
+                "self._store.write(this_round.changed, this_round.loaded, "
+                "this_round.state.writes, {})",
             ),
         ),
     ),
@@ -168,7 +170,7 @@ SERVICES: Final = (
     ),
     Bug(
         "state without its rows",
-        "the state of a batch is durable, its ledger rows are not",
+        "the state of a round is durable, its ledger rows are not",
         (
             Edit(
                 f"{_STORE}.write",
@@ -185,7 +187,7 @@ SERVICES: Final = (
                 f"{_INQUIRER}._inquire",
                 "self._parts.meter.inquiries += len(held)",
                 "from raytx.wire.messages import Command, Kind; "
-                "self._parts.obey([CommandBatch(1, '', '', [\n"
+                "self._parts.obey([CommandBundle(1, '', '', [\n"
                 "    Command(*key, Kind.ROLLBACK, 0, one.epoch, '') for key, one in "
                 "held.items()\n"
                 "])])",
@@ -197,7 +199,7 @@ SERVICES: Final = (
         "the row is not read again when the asynchronous part has answered",
         (
             Edit(
-                f"{_BATCH_RUNNER}._handle",
+                f"{_ROUND_RUNNER}._handle",
                 "run = runs.get(action)",
                 "if work.answer is not UNASKED:\n"
                 "        action = Action.RUN_PREPARE if command.kind is Kind.PREPARE else "
@@ -212,7 +214,7 @@ SERVICES: Final = (
         "each message that waited for the asynchronous part runs the prepare again",
         (
             Edit(
-                f"{_BATCH_RUNNER}._handle",
+                f"{_ROUND_RUNNER}._handle",
                 "run = runs.get(action)",
                 "if work.answer is not UNASKED and action is Action.STORED_VOTE:\n"
                 "        action = Action.RUN_PREPARE\n"
@@ -226,7 +228,7 @@ SERVICES: Final = (
         "commits are acknowledged when they arrive, before anything is durable",
         (
             Edit(
-                f"{_SERVICE_ACTOR}._start_batch",
+                f"{_SERVICE_ACTOR}._start_round",
                 "retention = self._retention",
                 "retention = self._retention\n"
                 "    self._deliver([Handled(work, answer(work.command, Status.ACK, '', ''))\n"
@@ -235,13 +237,13 @@ SERVICES: Final = (
         ),
     ),
     Bug(
-        "what arrives during a batch is forgotten",
-        "messages that arrive during a batch wait until another message comes",
-        (Edit(f"{_SERVICE_ACTOR}._finish_batch", "if self._pending:", "if False:"),),
+        "what arrives during a round is forgotten",
+        "messages that arrive during a round wait until another message comes",
+        (Edit(f"{_SERVICE_ACTOR}._finish_round", "if self._pending:", "if False:"),),
     ),
     Bug(
         "only one sender gets its replies",
-        "the replies of a batch go to the first of its senders",
+        "the replies of a round go to the first of its senders",
         (
             Edit(
                 f"{_SERVICE_ACTOR}._deliver",
@@ -268,7 +270,7 @@ SERVICES: Final = (
     ),
     Bug(
         "an idle service does not ask",
-        "a service whose last batch has ended asks about nothing before the next one",
+        "a service whose last round has ended asks about nothing before the next one",
         (
             Edit(
                 f"{_SERVICE_ACTOR}._attend_waiting",
@@ -282,7 +284,7 @@ SERVICES: Final = (
         "no durable row says that a system outside was called: its rollback undoes nothing",
         (
             Edit(
-                f"{_BATCH_RUNNER}._call_first",
+                f"{_ROUND_RUNNER}._call_first",
                 "if row is None and operation.calls_outside:",
                 "if False:",
             ),
@@ -300,7 +302,7 @@ SERVICES: Final = (
         "the result of the call is kept, and not undone",
         (
             Edit(
-                f"{_BATCH_RUNNER}._rollback_answered",
+                f"{_ROUND_RUNNER}._rollback_answered",
                 "operation.finish(command, state, request, result if decoded is None else decoded)",
                 "pass",
             ),
@@ -318,7 +320,7 @@ SERVICES: Final = (
         "the row says that nothing is held, so that nothing is undone",
         (
             Edit(
-                "raytx.actors.runtime.batches.batch:_vote_outside",
+                "raytx.actors.runtime.rounds.round_runner:_vote_outside",
                 "work.is_only or operation.kind is StepKind.PIVOT or operation.needs_result",
                 "True",
             ),
@@ -344,9 +346,9 @@ SERVICES: Final = (
         ),
     ),
     Bug(
-        "a service stays busy after a batch",
+        "a service stays busy after a round",
         "calls without results are held, so that the shard cannot send",
-        (Edit(f"{_SERVICE_ACTOR}._finish_batch", "self._server.idle()", ""),),
+        (Edit(f"{_SERVICE_ACTOR}._finish_round", "self._server.idle()", ""),),
         "providers",
     ),
     Bug(
@@ -415,8 +417,8 @@ SERVICES: Final = (
         (
             Edit(
                 f"{_SERIALIZABLE_RUNNER}._write_commit",
-                "batch.state.writes.update(applied(changes, batch.state.value))",
-                "[batch.state.writes.update(one.writes) for one in reversed(rows)]",
+                "this_round.state.writes.update(applied(changes, this_round.state.value))",
+                "[this_round.state.writes.update(one.writes) for one in reversed(rows)]",
             ),
         ),
         "generated",
@@ -466,7 +468,9 @@ SERVICES: Final = (
         "a snapshot shows a commit at one service and misses it at another",
         (
             Edit(
-                f"{_PARTICIPANT_ACTOR}._obey", "self._note(batch, decided)", "self._note(batch, [])"
+                f"{_PARTICIPANT_ACTOR}._obey",
+                "self._note(bundle, decided)",
+                "self._note(bundle, [])",
             ),
         ),
         "locking order",

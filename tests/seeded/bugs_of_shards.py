@@ -1,4 +1,4 @@
-"""Bugs in the shard around the core, in the client, and in the batching between them."""
+"""Bugs in the shard around the core, in the client, and in the bundling between them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from seeded.patching import Bug, Edit
 _APPENDER = "raytx.orchestrator.shard.log_append:Appender"
 _SHARD = "raytx.orchestrator.shard.actor:Shard"
 _CONNECTION = "raytx.client.connection:Connection"
-_BATCHING_CLIENT = "raytx.rpc.batching:BatchingClient"
+_BUNDLING_CLIENT = "raytx.rpc.bundling:BundlingClient"
 
 SHARDS: Final = (
     Bug(
@@ -97,8 +97,8 @@ SHARDS: Final = (
         "operations are sent twice after every restart of the server",
         (
             Edit(
-                f"{_BATCHING_CLIENT}._settle",
-                "but=itertools.chain(batch, *self._carrying.values())",
+                f"{_BUNDLING_CLIENT}._settle",
+                "but=itertools.chain(bundle, *self._carrying.values())",
                 "",
             ),
         ),
@@ -106,6 +106,6 @@ SHARDS: Final = (
     Bug(
         "nobody collects late results",
         "results that missed their call wait for the next operation",
-        (Edit(f"{_BATCHING_CLIENT}._pump", "self._start([])", "pass"),),
+        (Edit(f"{_BUNDLING_CLIENT}._pump", "self._start([])", "pass"),),
     ),
 )

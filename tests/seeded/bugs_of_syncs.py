@@ -4,8 +4,8 @@ from typing import Final
 
 from seeded.patching import Bug, Edit
 
-_RUN = "raytx.actors.runtime.batches.batch:BatchRunner.run"
-_UNSYNCED = "raytx.actors.runtime.batches.unsynced"
+_RUN = "raytx.actors.runtime.rounds.round_runner:RoundRunner.run"
+_UNSYNCED = "raytx.actors.runtime.rounds.unsynced"
 
 SYNCS: Final = (
     Bug(
@@ -61,15 +61,19 @@ SYNCS: Final = (
     ),
     Bug(
         "votes are not synced",
-        "a batch of prepares skips its sync, as a batch of commits may",
+        "a round of prepares skips its sync, as a round of commits may",
         (
             Edit(
                 f"{_UNSYNCED}:may_skip_sync",
                 "command.locks.may_skip_sync",
                 "(command.locks.may_skip_sync or command.kind is Kind.PREPARE)",
             ),
-            Edit(_RUN, " or batch.stored_locks.keys() - batch.changed.keys()", ""),
-            Edit(_RUN, "bool(batch.changed)", "bool(batch.changed or batch.stored_locks)"),
+            Edit(_RUN, " or this_round.stored_locks.keys() - this_round.changed.keys()", ""),
+            Edit(
+                _RUN,
+                "bool(this_round.changed)",
+                "bool(this_round.changed or this_round.stored_locks)",
+            ),
         ),
         "locking order",
     ),

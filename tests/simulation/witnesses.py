@@ -33,9 +33,9 @@ def witnesses() -> list[Run]:
 
     for case in json.loads(KNOWN.read_text()):
         run_one(*case)
-    batches = run_searches(by_count([Search(partial(run_cases, run_one), Case(0))], SCHEDULES_MAX))
+    chunks = run_searches(by_count([Search(partial(run_cases, run_one), Case(0))], SCHEDULES_MAX))
     while missing:
-        assert next(batches, None), f"never reached: {', '.join(sorted(missing))}"
+        assert next(chunks, None), f"never reached: {', '.join(sorted(missing))}"
     return runs
 
 

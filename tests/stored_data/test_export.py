@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from polling import WAIT_S, until
 from raytx import App, Call, DefiniteError, Service, connect
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.admin.data.export import export
 from raytx.cli.main import cli
 from raytx.values.exported import JsonValues
@@ -44,7 +44,7 @@ def test_holds_of_sleepers_are_left_out_whether_or_not_the_deployment_runs(data,
 
 
 def test_a_commit_that_no_service_has_applied_is_in_every_file(client, tmp_path, monkeypatch):
-    run = BatchRunner.run
+    run = RoundRunner.run
     go_on = threading.Event()
     blocked = []
 
@@ -54,8 +54,8 @@ def test_a_commit_that_no_service_has_applied_is_in_every_file(client, tmp_path,
             assert go_on.wait(WAIT_S)
         return run(self, works, *arguments, **options)
 
-    monkeypatch.setattr(BatchRunner, "run", hold_commits)
-    # Short batches would otherwise block the event loop that all roles share.
+    monkeypatch.setattr(RoundRunner, "run", hold_commits)
+    # Short rounds would otherwise block the event loop that all roles share.
     monkeypatch.setattr("raytx.actors.runtime.service_actor.SHORT_MAX", 0)
     client.submit("walk_in", {"email": ANN})
     try:

@@ -352,7 +352,7 @@ def test_a_redrive_that_a_restore_has_lost_charges_nobody_twice(client, data, tm
 
 @on_sqlite
 def test_an_interrupted_redrive_can_be_repeated(client, monkeypatch) -> None:
-    monkeypatch.setattr(redrive_module, "BATCH", 2)
+    monkeypatch.setattr(redrive_module, "CHUNK", 2)
     refuse(client, *"abcde")
     seen = []
 
@@ -499,8 +499,8 @@ def test_the_manuals_commands_work_as_written(tmp_path, monkeypatch) -> None:
 
 
 @on_sqlite
-def test_a_redrive_gives_up_after_one_unanswered_batch(client, monkeypatch) -> None:
-    monkeypatch.setattr(redrive_module, "BATCH", 2)
+def test_a_redrive_gives_up_after_one_unanswered_chunk(client, monkeypatch) -> None:
+    monkeypatch.setattr(redrive_module, "CHUNK", 2)
     refuse(client, *"abcde")
     with monkeypatch.context() as patch:
         patch.setattr(Redrives, "on_loaded", lambda *_: None)

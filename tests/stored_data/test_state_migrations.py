@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from command_terms import changed
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.migrations import migrator
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.admin.data.backup import copy_deployment
 from raytx.deploy.check.migration_check import applied_migrations
@@ -210,7 +210,7 @@ def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypa
 def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
     used, monkeypatch, is_decided, caution
 ) -> None:
-    run = BatchRunner.run
+    run = RoundRunner.run
     paid = []
 
     def lose_messages(self, works, *arguments, **options):
@@ -227,7 +227,7 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
             return store.value(f"SELECT count(*) FROM {store.prefix}locks")
 
     with monkeypatch.context() as patched:
-        patched.setattr(BatchRunner, "run", lose_messages)
+        patched.setattr(RoundRunner, "run", lose_messages)
         patched.setattr(host, "FINISH_S_MAX", 0)
         with start(used) as client:
             handle = client.submit(

@@ -21,7 +21,7 @@ from raytx import (
     Tx,
     connect,
 )
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.deploy.in_process import host
 from raytx.storage.engines import place_at
@@ -153,14 +153,14 @@ def lock_rows(data) -> list[str]:
 @contextmanager
 def losing(monkeypatch, is_lost):
     """Keep the chosen commands from reaching their service, and stop without waiting for them."""
-    run_batch = BatchRunner.run
+    run_round = RoundRunner.run
 
     def lose(self, works, *arguments, **options):
         kept = [one for one in works if not is_lost(one.command)]
-        return run_batch(self, kept, *arguments, **options)
+        return run_round(self, kept, *arguments, **options)
 
     with monkeypatch.context() as patched:
-        patched.setattr(BatchRunner, "run", lose)
+        patched.setattr(RoundRunner, "run", lose)
         patched.setattr(host, "FINISH_S_MAX", 0)
         yield
 

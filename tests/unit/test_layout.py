@@ -105,9 +105,9 @@ def test_the_readme_lists_every_folder(texts) -> None:
 
 
 def test_the_rules_reject_bad_samples() -> None:
-    assert names_its_module(Path("actors/runtime/batches/test_batch_errors.py"))
-    assert not names_its_module(Path("actors/test_batch_errors.py"))
-    assert not names_its_module(Path("actors/runtime/batches/test_batches.py"))
+    assert names_its_module(Path("actors/runtime/rounds/test_round_runner_errors.py"))
+    assert not names_its_module(Path("actors/test_round_runner_errors.py"))
+    assert not names_its_module(Path("actors/runtime/rounds/test_rounds.py"))
     for text in ("import a.test_b", "from a.test_b import c", "from a import (\n b,\n test_c)"):
         assert imports_a_test(text)
     assert repeated_rigs(["class Rig:", "class Rig(Base):", "class LogRig:"]) == ["Rig"]

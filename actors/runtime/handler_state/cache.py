@@ -1,4 +1,4 @@
-"""Reduces reads from the store by caching values and by guessing which keys a batch will read."""
+"""Reduces reads from the store by caching values and by guessing which keys a round will read."""
 
 import re
 from collections import defaultdict
@@ -12,7 +12,7 @@ from raytx.values.notes import without_notes
 
 _NOTHING: Final[Any] = object()
 
-# The maximum number of times per batch that `KeyGuesser` predicts which keys will be read. Keys
+# The maximum number of times per round that `KeyGuesser` predicts which keys will be read. Keys
 # that are built from two request fields cannot be predicted, so without a limit every cache miss
 # would cause another useless read.
 GUESSES_MAX = 16
@@ -124,10 +124,10 @@ class RecentIds:
 
 
 class KeyGuesser:
-    """Guesses which keys a batch will read, given the batch's requests and its first cache miss.
+    """Guesses which keys a round will read, given the round's requests and its first cache miss.
 
     Keys usually consist of a constant and a request field, such as `sku/85123A`. The other keys can
-    then be built from the same field of the batch's other requests, and read in one round trip. A
+    then be built from the same field of the round's other requests, and read in one round trip. A
     wrong guess only wastes a read. A key that was not guessed is read separately.
     """
 

@@ -264,8 +264,8 @@ class Layer(Protocol):
         """See `Scan`."""
 
 
-class BatchState:
-    """A `Layer`: the stored state, with the writes of one batch.
+class RoundState:
+    """A `Layer`: the stored state, with the writes of one round.
 
     If `stored_scan` is given, `stored_keys` must return the keys in order. Otherwise the keys are
     sorted on each use, which suits only small amounts of data. No key is ever removed from
@@ -305,12 +305,12 @@ class BatchState:
             stored = self._stored_scan(prefix, after, limit, reverse=reverse)
         return _overlaid(stored, self._written(prefix, after, reverse=reverse), reverse=reverse)
 
-    def layered(self, writes: dict[str, bytes | None], index: list[str]) -> BatchState:
+    def layered(self, writes: dict[str, bytes | None], index: list[str]) -> RoundState:
         """Return a state that overlays this one with more writes.
 
         `index` caches the sorted keys of `writes`. It must be empty or belong to the same `writes`.
         """
-        above = BatchState(self.value, self.keys, self.key_length_max, self.scan)
+        above = RoundState(self.value, self.keys, self.key_length_max, self.scan)
         above.writes = writes
         above._index = index
         return above
@@ -372,7 +372,7 @@ def decoded(items: Items) -> Pairs:
 
 
 class QueryState(State):
-    """The state of a query or an audit; see `BatchState` for the arguments."""
+    """The state of a query or an audit; see `RoundState` for the arguments."""
 
     __slots__ = ("_holds", "_stored")
 
@@ -383,7 +383,7 @@ class QueryState(State):
         scan: Scan | None = None,
         holds: Holds | None = None,
     ) -> None:
-        self._stored = BatchState(read, keys, ANY_LENGTH, scan)
+        self._stored = RoundState(read, keys, ANY_LENGTH, scan)
         self._holds = holds
 
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:  # noqa: ARG002 - see `State`
@@ -431,16 +431,16 @@ def _refuse_write(key: object) -> NoReturn:
 class OperationState(State):
     """The state as one operation sees it.
 
-    `merge` adds the operation's writes to the batch. If `merge` is not called, the writes are
+    `merge` adds the operation's writes to the round. If `merge` is not called, the writes are
     discarded. Keys are text. A value is copied when it is read and when it is assigned.
     """
 
-    __slots__ = ("_batch", "_index", "_stored", "_writes", "_written")
+    __slots__ = ("_index", "_layer", "_stored", "_writes", "_written")
 
-    def __init__(self, batch: Layer) -> None:
-        self._batch = batch
-        self._written = batch.writes
-        self._stored = batch.stored
+    def __init__(self, layer: Layer) -> None:
+        self._layer = layer
+        self._written = layer.writes
+        self._stored = layer.stored
         self._writes: dict[str, bytes | None] = {}
         self._index: list[str] | None = None
 
@@ -451,7 +451,7 @@ class OperationState(State):
         )
 
     def merge(self) -> None:
-        """Add the writes to the batch, once the operation has succeeded."""
+        """Add the writes to the round, once the operation has succeeded."""
         self._written.update(self._writes)
 
     def end(self) -> None:
@@ -481,8 +481,8 @@ class OperationState(State):
     def __setitem__(self, key: str, value: Any) -> None:
         if type(key) is not str:
             key = checked_key(key)
-        if not key.isascii() or len(key) > self._batch.key_length_max:
-            check_new_key(key, self._batch.key_length_max)
+        if not key.isascii() or len(key) > self._layer.key_length_max:
+            check_new_key(key, self._layer.key_length_max)
         try:
             # Try the fast path first, since most values contain only msgpack's native types.
             packed = packb(value, None, NATIVE_ONLY)
@@ -501,7 +501,7 @@ class OperationState(State):
 
     def __iter__(self) -> Iterator[str]:
         return _overlaid_keys(
-            self._batch.keys(), self._own_writes("", None, ALL_ROWS, reverse=False)
+            self._layer.keys(), self._own_writes("", None, ALL_ROWS, reverse=False)
         )
 
     def clear(self) -> None:
@@ -510,7 +510,7 @@ class OperationState(State):
             del self[key]
 
     def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Pairs:
-        below = self._batch.scan(prefix, after, limit, reverse=reverse)
+        below = self._layer.scan(prefix, after, limit, reverse=reverse)
         own = self._own_writes(prefix, after, limit, reverse=reverse)
         return decoded(_overlaid(below, own, reverse=reverse))
 

@@ -89,7 +89,7 @@ def log_failure(
 
 
 def is_fatal(error: BaseException) -> bool:
-    """Whether an error raised by a handler must fail the whole batch."""
+    """Whether an error raised by a handler must fail the whole round."""
     if isinstance(error, RaytxError):
         return error.code == ErrorCode.STORE_REFUSED
     return isinstance(error, StoreError | SupersededError) or not is_app_error(error)

@@ -6,7 +6,7 @@ the store; see `suspects`.
 
 A process that is killed from outside may also leave a mark, but rarely for the same step
 repeatedly. A mark is set only while the step's own code executes, not while the step awaits
-something or waits for its batch. A service that has never crashed has no quarantine.
+something or waits for its round. A service that has never crashed has no quarantine.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ CALLING: Final[ContextVar[Command | None]] = ContextVar("calling", default=None)
 class MarkSlot(IntEnum):
     """A thread that runs the app's code. The enum value is the offset of the thread's slot."""
 
-    BATCHES = _SLOT_BYTES
+    ROUNDS = _SLOT_BYTES
     CALLS = 2 * _SLOT_BYTES
 
 

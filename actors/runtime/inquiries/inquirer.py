@@ -8,16 +8,16 @@ import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.inquiries.wounds import ServiceParts
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
+from raytx.actors.runtime.rounds.in_doubt import InDoubtTracker
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.errors import IndefiniteError
 from raytx.telemetry.event_log import log_event
-from raytx.wire.messages import CommandBatch
+from raytx.wire.messages import CommandBundle
 
 # The maximum number of rows in one call to the shards.
 INQUIRIES_MAX = 256
@@ -45,7 +45,7 @@ class Inquirer:
         self,
         parts: ServiceParts,
         store: Store,
-        runner: BatchRunner,
+        runner: RoundRunner,
         in_doubt: InDoubtTracker,
         *,
         calling: AsyncCalls,
@@ -111,7 +111,7 @@ class Inquirer:
         # An empty prepare gives a reason to wait, and any other command is the decision. A step
         # whose commit or rollback keeps failing is therefore not in doubt.
         waiting = {
-            (command.transaction, command.step) for batch in answers for command in batch.commands
+            (command.transaction, command.step) for bundle in answers for command in bundle.commands
         }
         waiting.update(self._let_sleep(held, answers))
         if doubted := self._in_doubt.answered(held, waiting):
@@ -127,13 +127,13 @@ class Inquirer:
             )
         self._parts.obey(answers)
 
-    def _let_sleep(self, held: Iterable[Key], answers: list[CommandBatch]) -> list[Key]:
+    def _let_sleep(self, held: Iterable[Key], answers: list[CommandBundle]) -> list[Key]:
         """Stop tracking the steps of sleeping flows, and return those steps.
 
         These steps are in the transaction log, so a shard will finish them without an inquiry.
         Locking steps are not logged, so they remain tracked.
         """
-        asleep = {transaction for batch in answers for transaction in batch.asleep}
+        asleep = {transaction for bundle in answers for transaction in bundle.asleep}
         keys = [key for key in held if key[0] in asleep and self._compensates]
         for key in keys:
             self._in_doubt.remove(key)
@@ -142,7 +142,7 @@ class Inquirer:
         return keys
 
     async def _count_open_rows(self) -> None:
-        """Count the open rows in small jobs, so that batches can run in between."""
+        """Count the open rows in small jobs, so that rounds can run in between."""
         is_done = False
         while not is_done:
             is_done = await self._parts.writer.result(
@@ -186,7 +186,7 @@ class Inquirer:
         return True
 
 
-def first_open_steps(store: Store, runner: BatchRunner) -> list[Key]:
+def first_open_steps(store: Store, runner: RoundRunner) -> list[Key]:
     """Read the open steps that are tracked from the start; runs in the writer's thread."""
     store.count_open_rows(RECOVERED_MAX)
     return runner.open_keys(RECOVERED_MAX)

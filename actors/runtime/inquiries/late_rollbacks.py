@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.inquiries.inquirer import INQUIRIES_MAX
 from raytx.actors.runtime.inquiries.wounds import ServiceParts
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -42,14 +42,14 @@ class LateRollbacks:
 
     Args:
         calling: contains the steps whose external call is running.
-        admit: queues messages for a batch.
+        admit: queues messages for a round.
     """
 
     def __init__(
         self,
         parts: ServiceParts,
         store: Store,
-        runner: BatchRunner,
+        runner: RoundRunner,
         *,
         calling: AsyncCalls,
         wall_ms: Callable[[], int],
@@ -66,7 +66,7 @@ class LateRollbacks:
         self._task: asyncio.Task[None] | None = None
 
     def attend(self, outcomes: Iterable[Handled] = ()) -> None:
-        """Look after the stored repeats, to which a batch with these outcomes may have added."""
+        """Look after the stored repeats, to which a round with these outcomes may have added."""
         if not self._store.late_rollbacks:
             return
         for outcome in outcomes:
@@ -118,7 +118,7 @@ class LateRollbacks:
             repeat, begun, _ = self._tries[key]
             again_ms = self._wall_ms() + late_requests.retry_ms(begun + 1)
             self._tries[key] = _Tries(repeat, begun + 1, again_ms)
-        answered = (command for batch in answers for command in batch.commands)
+        answered = (command for bundle in answers for command in bundle.commands)
         commands = self._or_first_messages(inquiries, answered)
         rollbacks = (command for command in commands if command.kind is Kind.ROLLBACK)
         if works := [Work(command, "", is_late_rollback=True) for command in rollbacks]:

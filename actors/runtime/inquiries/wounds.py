@@ -13,7 +13,7 @@ from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.rpc.transport import RemoteOwners
 from raytx.storage.writer_thread import Writer
-from raytx.wire.messages import CommandBatch, Inquiry
+from raytx.wire.messages import CommandBundle, Inquiry
 from raytx.wire.statuses import LockWaitReport
 
 # The status lists at most this many steps that wait for a lock.
@@ -36,7 +36,7 @@ class ServiceParts:
     writer: Writer
     meter: ServiceMeter
     spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
-    obey: Callable[[list[CommandBatch]], None]
+    obey: Callable[[list[CommandBundle]], None]
 
 
 class WoundSender:
@@ -52,7 +52,7 @@ class WoundSender:
         self._waits: list[LockWaitReport] = []
 
     def send_new(self) -> None:
-        """Send the wounds of the batch that has just finished."""
+        """Send the wounds of the round that has just finished."""
         self._unsent += self._runner.contests.new_wounds(self._runner.fence.epochs)
         if self._unsent and not self._is_sending:
             self._is_sending = True
@@ -63,11 +63,11 @@ class WoundSender:
         if len(self._runner.locks.entries) > 1:
             self._parts.spawn(self._repeat())
 
-    def oldest_waits(self, *, is_batch_running: bool) -> list[LockWaitReport]:
-        """List the steps that wait for a lock; during a batch, the list may be out of date."""
+    def oldest_waits(self, *, is_round_running: bool) -> list[LockWaitReport]:
+        """List the steps that wait for a lock; during a round, the list may be out of date."""
         if not self._runner.locks.waiting:
             return []
-        return self._waits if is_batch_running else self._runner.contests.waits(WAITS_SHOWN_MAX)
+        return self._waits if is_round_running else self._runner.contests.waits(WAITS_SHOWN_MAX)
 
     async def _send_unsent(self) -> None:
         """Send the unsent wounds, one call at a time. If a shard hangs, `repeat` still works."""

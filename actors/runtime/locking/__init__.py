@@ -1,1 +1,1 @@
-"""The locks of a serializable service. `locks` has the terms, and `runner` runs a batch."""
+"""The locks of a serializable service. `locks` has the terms, and `runner` runs a round."""

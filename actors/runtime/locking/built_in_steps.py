@@ -25,11 +25,11 @@ class StoredHolds:
         self._locks = locks
         self._store = store
         self._changed: dict[Key, LockRow | None] = {}
-        # The rows of the holds that this batch has used, as the batch will leave them.
+        # The rows of the holds that this round has used, as the round will leave them.
         self._rows: dict[str, list[LockRow]] = {}
 
     def read_ahead(self, commands: Iterable[Command]) -> None:
-        """Read the holds that a batch may resume or end in one query, instead of one for each."""
+        """Read the holds that a round may resume or end in one query, instead of one for each."""
         if not self._locks.holds.executions:
             return
         self._read(
@@ -68,7 +68,7 @@ class StoredHolds:
         return self._replace(transaction, []) if has_hold else None
 
     def take_changed(self) -> dict[Key, LockRow | None]:
-        """Return the rows to store with the batch. None deletes a row."""
+        """Return the rows to store with the round. None deletes a row."""
         changed = self._changed
         self._changed = {}
         self._rows = {}

@@ -24,9 +24,9 @@ from raytx.actors.runtime.handler_state.quantities import (
     with_lock,
 )
 from raytx.actors.runtime.handler_state.state import (
-    BatchState,
     Items,
     OperationState,
+    RoundState,
     check_new_key,
     checked_key,
     decode_value,
@@ -73,7 +73,7 @@ class LockingState(OperationState):
     """The state of a `transact_` handler, whose takes and adds do not read their key."""
 
     __slots__ = ()
-    _batch: KeysUsed
+    _layer: KeysUsed
 
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
@@ -82,10 +82,10 @@ class LockingState(OperationState):
         if type(floor) is not int or floor:
             check_floor(key, floor)
         try:
-            if key in self._writes or not self._batch.take(key, amount, floor):
+            if key in self._writes or not self._layer.take(key, amount, floor):
                 super().take(key, amount, floor=floor)
         except TooLittle as error:
-            if self._batch.shows_values():
+            if self._layer.shows_values():
                 show_value(error)
             raise
 
@@ -93,11 +93,11 @@ class LockingState(OperationState):
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
             key = checked_key(key)
             check_amount("add", key, amount)
-        if key in self._writes or not self._batch.add(key, amount):
+        if key in self._writes or not self._layer.add(key, amount):
             super().add(key, amount)
 
     def held(self, key: str) -> int:
-        return self._batch.held(checked_key(key))
+        return self._layer.held(checked_key(key))
 
 
 class KeysUsed:
@@ -113,7 +113,7 @@ class KeysUsed:
     """
 
     def __init__(
-        self, committed: BatchState, locks: LockTable, entry: Entry, own: LockSet, limit: CpuLimit
+        self, committed: RoundState, locks: LockTable, entry: Entry, own: LockSet, limit: CpuLimit
     ) -> None:
         self._committed = committed
         self._locks = locks

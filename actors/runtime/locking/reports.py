@@ -25,7 +25,7 @@ _HELD: Final = ErrorCode.HELD.value
 
 
 def carried_locks(locks: LockTable) -> list[CarriedLock]:
-    """Describe the oldest carried rows. A batch may be running in another thread."""
+    """Describe the oldest carried rows. A round may be running in another thread."""
     # Copying a dict's values is atomic, and lock rows are immutable.
     entries = list(locks.entries.values())
     rows = (lock for entry in entries for lock in list(entry.rows.values()))

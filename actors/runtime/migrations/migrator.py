@@ -13,11 +13,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migrations import migration_identity, state_migrations
 from raytx.actors.runtime.migrations.held_values import HeldValues
 from raytx.actors.runtime.migrations.state_migrations import StateMigration
+from raytx.actors.runtime.rounds.round_runner import RoundRunner, run_round
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockRow
@@ -33,7 +33,7 @@ from raytx.wire.ids import partition_of
 from raytx.wire.messages import (
     EXECUTIONS_PER_WAKE,
     Command,
-    CommandBatch,
+    CommandBundle,
     Inquiry,
     Kind,
     LockTerms,
@@ -115,7 +115,7 @@ class Migrator:
         return [lock for lock in rows if lock.row.transaction not in aborted]
 
     async def _finish_locking_steps(
-        self, runner: BatchRunner, retention: Retention, now_ms: int
+        self, runner: RoundRunner, retention: Retention, now_ms: int
     ) -> None:
         """Apply the decided lock rows, turn logged parts into holds, and drop the other rows.
 
@@ -135,9 +135,9 @@ class Migrator:
         await self._run(runner, works, retention, now_ms)
 
     async def _run(
-        self, runner: BatchRunner, works: list[Work], retention: Retention, now_ms: int
+        self, runner: RoundRunner, works: list[Work], retention: Retention, now_ms: int
     ) -> None:
-        await self._writer.result(partial(run_batch, runner, self._store, works, retention, now_ms))
+        await self._writer.result(partial(run_round, runner, self._store, works, retention, now_ms))
 
     async def _await_new_owners(
         self, inquiries: Sequence[Inquiry], flows: Mapping[str, FlowRecords]
@@ -179,7 +179,7 @@ class Migrator:
                 for transaction in answer.past_deciders:
                     waiting.pop(transaction, None)
 
-    async def _ask_owners(self, inquiries: Iterable[Inquiry]) -> list[CommandBatch]:
+    async def _ask_owners(self, inquiries: Iterable[Inquiry]) -> list[CommandBundle]:
         """Only the current owner of a partition answers an inquiry with the current epoch."""
         epochs: dict[int, int] = {}
         current = []

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState, decode_value
+from raytx.actors.runtime.handler_state.state import OperationState, RoundState, decode_value
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.migrations.held_values import HeldKeyError, HeldValues
 from raytx.actors.runtime.migrations.migration_identity import (
@@ -212,7 +212,7 @@ class _Pass:
 
     def _encoded(self, source: str, entries: object) -> dict[str, bytes | None]:
         # Writing through a handler's state applies the same rules to keys and values.
-        written = BatchState(lambda _: None, tuple, self._key_length_max)
+        written = RoundState(lambda _: None, tuple, self._key_length_max)
         state = OperationState(written)
         if isinstance(entries, Mapping):
             try:

@@ -1,4 +1,4 @@
-"""Answers a service's queries between batches, so that queries see only committed data."""
+"""Answers a service's queries between rounds, so that queries see only committed data."""
 
 import asyncio
 import time
@@ -18,16 +18,16 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.app_code.cpu_limit import thread_limit
 from raytx.app_code.user_code import location_of
 from raytx.errors import DefiniteError, ErrorCode
-from raytx.rpc.batching import BATCH_BYTES_MAX
+from raytx.rpc.bundling import BUNDLE_BYTES_MAX
 from raytx.storage.writer_thread import Writer
 from raytx.wire.messages import Position, QueryReply, QueryRequest
 
 # The maximum number of queued queries, across all clients.
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
-# A query that needs more CPU time than this is interrupted, because it holds up the batches.
+# A query that needs more CPU time than this is interrupted, because it holds up the rounds.
 QUERY_S_MAX = 1.0
-# After queries have run for this long, a waiting batch runs before the next query.
+# After queries have run for this long, a waiting round runs before the next query.
 SLICE_S = 0.005
 # A snapshot has more queries than a plain call, so it gets a longer time slice. Otherwise it might
 # not finish while writes continue.
@@ -173,7 +173,7 @@ class QueryServer:
         finished = thread_limit().run(QUERY_S_MAX, partial(view.finish, self._quarantine))
         if self._quarantine is not None:
             # The time limit may have interrupted a handler.
-            self._quarantine.clear_marks([MarkSlot.BATCHES])
+            self._quarantine.clear_marks([MarkSlot.ROUNDS])
             self._quarantine.clear_suspicion(view.finished)
         if finished is None:
             raise DefiniteError(
@@ -186,7 +186,7 @@ class QueryServer:
 
     def _answer_call(self, call: _Call, state: QueryState, until_s: float) -> None:
         for query in call.queries[len(call.replies) :]:
-            reply = self._reply(query, state, is_full=call.bytes >= BATCH_BYTES_MAX)
+            reply = self._reply(query, state, is_full=call.bytes >= BUNDLE_BYTES_MAX)
             call.bytes += len(reply.answer)
             call.replies.append(reply)
             if time.perf_counter() >= until_s:
@@ -219,7 +219,7 @@ class QueryServer:
         mark = mark_of_query(query)
         if why := self._quarantine.refusal(mark):
             return QueryReply(query.number, code=ErrorCode.QUARANTINED, message=why)
-        reply = self._quarantine.run(MarkSlot.BATCHES, mark, self._ask_in_time, query, state)
+        reply = self._quarantine.run(MarkSlot.ROUNDS, mark, self._ask_in_time, query, state)
         self._quarantine.clear_suspicion([mark])
         return reply
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.actors.runtime.handler_state.state import BatchState, paged
+from raytx.actors.runtime.handler_state.state import RoundState, paged
 from raytx.actors.runtime.queries.views import finish_hold, is_committed
 from raytx.actors.runtime.steps.changes import decided_writes
 from raytx.actors.runtime.steps.ledger import Row, RowState
@@ -92,8 +92,8 @@ def _holds(store: StoreSnapshot, committing: Mapping[str, Committing]) -> Iterat
         yield int(kind), row.prepared_ms, msgspec.msgpack.encode(row)
 
 
-def _layer(copy: ScratchStore) -> BatchState:
-    return BatchState(
+def _layer(copy: ScratchStore) -> RoundState:
+    return RoundState(
         lambda key: copy.value("SELECT value FROM state WHERE key = ?", (key,)),
         lambda: (key for (key,) in copy.stream("SELECT key FROM state ORDER BY key")),
         ANY_LENGTH,

@@ -1,6 +1,6 @@
 """A service's part in a snapshot: a view of its state at one position of the log.
 
-The service may be ahead of the position, so it keeps an undo log of its recent batches. The service
+The service may be ahead of the position, so it keeps an undo log of its recent rounds. The service
 may also be behind the position, so the view commits the steps that were decided by then, and rolls
 back all other holds.
 """
@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState, QueryState
+from raytx.actors.runtime.handler_state.state import OperationState, QueryState, RoundState
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import Mark, crash_mark_of
@@ -22,7 +22,7 @@ from raytx.actors.runtime.steps.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.app_code.user_code import context_maker, is_app_error
 from raytx.errors import DefiniteError, ErrorCode
-from raytx.wire.messages import Command, CommandBatch, Committing, Kind, Position
+from raytx.wire.messages import Command, CommandBundle, Committing, Kind, Position
 from raytx.wire.step_names import StepKind
 
 # How far back the undo log reaches.
@@ -34,7 +34,7 @@ HOLDS_MAX: Final = 10_000
 
 
 class Before(NamedTuple):
-    """The previous contents of the data that some batches have changed; None means absent."""
+    """The previous contents of the data that some rounds have changed; None means absent."""
 
     values: Writes
     # Only PREPARED rows are recorded.
@@ -43,13 +43,13 @@ class Before(NamedTuple):
 
 
 class UndoLog:
-    """The state before each recent batch; used from the store's writer.
+    """The state before each recent round; used from the store's writer.
 
     Attributes:
         history: the history id of the log's database, to which all stamps belong.
         floor: the lowest position that the undo log can restore.
         views: the views in use. Each view keeps its state for as long as the view is needed.
-        stamp: the running batch's stamp, which is the highest log sequence that any shard had
+        stamp: the running round's stamp, which is the highest log sequence that any shard had
             reported.
     """
 
@@ -58,21 +58,21 @@ class UndoLog:
         self.floor = floor
         self.stamp = floor
         self.is_valid = True
-        # Each batch's stamp, time in Unix ms, and undo data. Stamps never decrease.
-        self._batches: deque[tuple[int, int, Before]] = deque()
+        # Each round's stamp, time in Unix ms, and undo data. Stamps never decrease.
+        self._rounds: deque[tuple[int, int, Before]] = deque()
         self.views: WeakSet[View] = WeakSet()
 
     def add(self, before: Before, now_ms: int) -> None:
-        """Record a batch before it is written. If the write fails, the entry is harmless."""
+        """Record a round before it is written. If the write fails, the entry is harmless."""
         for view in self.views:
             view.keep(before.values)
         if self.stamp > self.floor:
-            self._batches.append((self.stamp, now_ms, before))
-        while self._batches:
-            stamp, added_ms, _ = self._batches[0]
+            self._rounds.append((self.stamp, now_ms, before))
+        while self._rounds:
+            stamp, added_ms, _ = self._rounds[0]
             if abs(now_ms - added_ms) <= UNDO_MS:
                 break
-            self._batches.popleft()
+            self._rounds.popleft()
             self.floor = stamp
 
     def reaches(self, position: Position) -> bool:
@@ -81,9 +81,9 @@ class UndoLog:
         )
 
     def back_to(self, position: Position) -> Before:
-        """Return the data needed to undo every batch whose stamp is above the position."""
+        """Return the data needed to undo every round whose stamp is above the position."""
         found = Before({}, {}, {})
-        for stamp, _, before in reversed(self._batches):
+        for stamp, _, before in reversed(self._rounds):
             if stamp <= position.sequence:
                 break
             found.values.update(before.values)
@@ -95,7 +95,7 @@ class UndoLog:
 class Stamps:
     """Tracks the shards' stamps while snapshots are being taken; used from the event loop.
 
-    A service that takes part in no snapshots has no `undo`, so its batches have no overhead.
+    A service that takes part in no snapshots has no `undo`, so its rounds have no overhead.
     """
 
     def __init__(
@@ -110,16 +110,16 @@ class Stamps:
         # The highest stamp seen for each history while the log is asked for its position.
         self._heard: dict[str, int] | None = None
 
-    def note(self, batch: CommandBatch) -> None:
+    def note(self, bundle: CommandBundle) -> None:
         """Record the stamp of some commands before they are queued."""
         if self._heard is not None:
-            self._heard[batch.history] = max(self._heard.get(batch.history, 0), batch.stamp)
+            self._heard[bundle.history] = max(self._heard.get(bundle.history, 0), bundle.stamp)
         if self.undo is None:
             return
-        if batch.history != self.undo.history or self._monotonic_s() - self._used_s > UNDO_IDLE_S:
+        if bundle.history != self.undo.history or self._monotonic_s() - self._used_s > UNDO_IDLE_S:
             self._stop()
         else:
-            self.highest = max(self.highest, batch.stamp)
+            self.highest = max(self.highest, bundle.stamp)
 
     async def undo_for(self, position: Position) -> UndoLog | None:
         """Return the undo log, started on demand. Raises `IndefiniteError` if the log is down."""
@@ -154,9 +154,9 @@ class Stamps:
 
 
 class View:
-    """The state at one position, on a scratch copy that later batches do not change.
+    """The state at one position, on a scratch copy that later rounds do not change.
 
-    Call `finish` before the next batch runs. If the service has a quarantine, `finished` lists the
+    Call `finish` before the next round runs. If the service has a quarantine, `finished` lists the
     crash marks of the handlers that the view has run.
 
     Raises:
@@ -180,7 +180,7 @@ class View:
         self._undo = undo
         self._committing = {commit.transaction: commit for commit in position.committing}
         before = undo.back_to(position)
-        self._scratch = BatchState(
+        self._scratch = RoundState(
             store.value_for_query,
             store.sorted_keys,
             store.tables.key_length_max,
@@ -199,12 +199,12 @@ class View:
         return self
 
     def keep(self, values: Writes) -> None:
-        """Keep the stored values that a batch is about to overwrite."""
+        """Keep the stored values that a round is about to overwrite."""
         for key, value in values.items():
             self._scratch.writes.setdefault(key, value)
 
     def state(self) -> QueryState:
-        """Return a state valid until the next batch, or raise E_EXPIRED without an undo log."""
+        """Return a state valid until the next round, or raise E_EXPIRED without an undo log."""
         if not self._undo.is_valid:
             raise _expired(self._service)
         return QueryState(self._scratch.value, self._scratch.keys, self._scratch.scan)
@@ -252,7 +252,7 @@ class View:
                     f"but {why}"
                 )
                 raise DefiniteError(ErrorCode.QUARANTINED, problem)
-            new_context().run(quarantine.run, MarkSlot.BATCHES, mark, self._finish, command, row)
+            new_context().run(quarantine.run, MarkSlot.ROUNDS, mark, self._finish, command, row)
             self.finished.append(mark)
 
     def _commits(self, row: Row) -> bool:
@@ -268,7 +268,7 @@ def is_committed(row: Row, committing: Mapping[str, Committing]) -> bool:
 
 
 def finish_hold(
-    operations: Mapping[str, Operation], scratch: BatchState, command: Command, row: Row
+    operations: Mapping[str, Operation], scratch: RoundState, command: Command, row: Row
 ) -> None:
     """Run a hold's commit or rollback on a scratch state, or raise `DefiniteError`."""
     if row.step_kind is StepKind.PIVOT:

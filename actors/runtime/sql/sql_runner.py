@@ -1,4 +1,4 @@
-"""Runs a `SqlService`: a batch is one PostgreSQL transaction, and a step is one savepoint."""
+"""Runs a `SqlService`: a round is one PostgreSQL transaction, and a step is one savepoint."""
 
 import time
 from collections import Counter
@@ -7,13 +7,13 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, Final, Protocol, cast
 
-from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.handler_state.state import OperationState, RoundState
 from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
 from raytx.actors.runtime.handlers.passing_errors import error_reply
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.queries.query_server import QUERY_S_MAX
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Key, Retention, answer
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -47,8 +47,8 @@ class SqlLimits(Protocol):
     raytx_kind: ServiceKind
 
 
-class SqlBatchRunner(BatchRunner):
-    """Runs the batches of a `SqlService`, on `AppTables` and operations from `with_connection`."""
+class SqlRoundRunner(RoundRunner):
+    """Runs the rounds of a `SqlService`, on `AppTables` and operations from `with_connection`."""
 
     def __init__(
         self,
@@ -62,19 +62,19 @@ class SqlBatchRunner(BatchRunner):
         self._state_of = self._new_savepoint
         self._tables = cast("AppTables", store.tables)
         self._usual = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
-        # The batch's start, and the period in which steps do not wait for locks, in Unix ms.
+        # The round's start, and the period in which steps do not wait for locks, in Unix ms.
         self._now_ms = 0
         self._no_wait_ms = range(0)
         self._savepoint: Savepoint | None = None
         # These two attributes count how often the database transaction was lost during each step of
-        # this batch, and list the steps that are skipped as a result.
+        # this round, and list the steps that are skipped as a result.
         self._losses: Counter[Key] = Counter()
         self._left_out: dict[Key, Reply] = {}
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Handled]:
-        """See `BatchRunner`. If the database transaction is lost, the batch runs again."""
+        """See `RoundRunner`. If the database transaction is lost, the round runs again."""
         works = list(works)
         pause_s = 0.0
         self._losses = Counter()
@@ -96,13 +96,13 @@ class SqlBatchRunner(BatchRunner):
     def why_no_snapshots(self) -> str:
         return "it is a SqlService, whose data is in the app's own tables"
 
-    def _handle(self, work: Work, batch: Any, runs: Any) -> Reply | None:
+    def _handle(self, work: Work, this_round: Any, runs: Any) -> Reply | None:
         command = work.command
         key = (command.transaction, command.step)
         if failed := self._left_out.get(key):
             return answer(command, failed.status, failed.code, failed.message)
         try:
-            reply = super()._handle(work, batch, runs)
+            reply = super()._handle(work, this_round, runs)
             self._undo_unless_kept()
         except TransactionLostError as error:
             self._losses[key] += 1
@@ -114,9 +114,9 @@ class SqlBatchRunner(BatchRunner):
             self._savepoint = None
         return reply
 
-    def _new_savepoint(self, batch: BatchState) -> OperationState:
+    def _new_savepoint(self, this_round: RoundState) -> OperationState:
         self._savepoint = Savepoint(
-            batch, partial(self._tables.transaction, self._timeouts()), self._timeouts_after
+            this_round, partial(self._tables.transaction, self._timeouts()), self._timeouts_after
         )
         return self._savepoint
 
@@ -151,7 +151,7 @@ class SqlBatchRunner(BatchRunner):
 
 
 def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]:
-    """Wrap a `SqlService`'s operations in the form that `SqlBatchRunner` calls."""
+    """Wrap a `SqlService`'s operations in the form that `SqlRoundRunner` calls."""
     return with_wrapped_handlers(operations, lambda handler: partial(_in_savepoint, handler))
 
 
@@ -188,11 +188,11 @@ class Savepoint(OperationState):
 
     def __init__(
         self,
-        batch: BatchState,
+        this_round: RoundState,
         transaction: Callable[[], AppTransaction],
         timeouts_after: Callable[[float], Timeouts],
     ) -> None:
-        super().__init__(batch)
+        super().__init__(this_round)
         self._transaction = transaction
         self._timeouts_after = timeouts_after
         self.unsettled: AppTransaction | None = None

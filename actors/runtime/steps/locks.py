@@ -217,7 +217,7 @@ class Entry(msgspec.Struct, eq=False):
     behind: dict[Entry, None] = {}
     reruns: int = 0
     is_wounded: bool = False
-    # The positions of the prepares that need a reply at the end of the batch.
+    # The positions of the prepares that need a reply at the end of the round.
     unanswered: dict[int, None] = {}
     # The commits that have arrived while other entries are still ahead.
     commits: list[Any] = []
@@ -277,7 +277,7 @@ class LockTable:
         first_ticket: must exceed every ticket that the service has ever used.
 
     Attributes:
-        committed: reads a committed value. The caller sets this attribute for each batch.
+        committed: reads a committed value. The caller sets this attribute for each round.
         waiters: the entries that have steps to run, by transaction.
         writers: the entries that hold each key exclusively, in the order of their chain.
         voided: the entries that were voided since the caller last emptied this list.

@@ -1,4 +1,4 @@
-"""The messages of a batch, their order, and their replies."""
+"""The messages of a round, their order, and their replies."""
 
 from __future__ import annotations
 

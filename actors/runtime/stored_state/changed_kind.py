@@ -1,6 +1,6 @@
 """Refuses a service whose store has open steps from when it was another kind of service."""
 
-from raytx.actors.runtime.batches.unsynced import is_lost
+from raytx.actors.runtime.rounds.unsynced import is_lost
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.stored_state.store import Store, decode_lock
 from raytx.errors import DefiniteError, ErrorCode

@@ -1,6 +1,6 @@
 """A service's store, which holds the ledger, state, lock rows and highest known epochs.
 
-The store adds checksums and caches to the tables of any database engine. A batch is one write
+The store adds checksums and caches to the tables of any database engine. A round is one write
 transaction, which calls `begin`, reads, and then calls `write` and `commit`. The caches hold only
 committed data, because the process exits if a commit fails.
 
@@ -45,7 +45,7 @@ READ_TRANSACTIONS_MAX = 10_000
 # How many state keys are read in one query.
 KEYS_PAGE = 1_000
 # The maximum number of values that are read ahead at once. The cache must be large enough to keep
-# the values until the batch uses them.
+# the values until the round uses them.
 READ_AHEAD_MAX = 12_000
 # These members are cached, because looking them up for every row would be slower.
 _ASKED = RowState.ASKED
@@ -119,7 +119,7 @@ class Store:
         self._late_changes: Mapping[Key, LateRollback | None] = {}
         # None of their transactions began earlier.
         self._late_since_ms = 0
-        # The change that the current batch makes to the number of open rows.
+        # The change that the current round makes to the number of open rows.
         self._open_change = 0
         try:
             self.retention = self._stored_retention = _retention(tables)
@@ -137,7 +137,7 @@ class Store:
         return self.tables.open_keys(after, limit)
 
     def count_open_rows(self, limit: int) -> bool:
-        """Count one more page of open rows between batches; return True when all are counted."""
+        """Count one more page of open rows between rounds; return True when all are counted."""
         if (after := self.open_rows.counted_to) is not None:
             self.open_rows.add_page(self.open_keys(after, limit), limit)
         return self.open_rows.counted_to is None
@@ -184,7 +184,7 @@ class Store:
         self._steps.pop(key[0], None)
 
     def begin(self) -> None:
-        """Begin a batch; raises `SupersededError` if a successor has opened the store."""
+        """Begin a round; raises `SupersededError` if a successor has opened the store."""
         self.tables.begin()
 
     def rollback(self) -> None:
@@ -195,7 +195,7 @@ class Store:
         self.tables.rollback()
 
     def expect(self, requests: Iterable[bytes]) -> None:
-        """Record a batch's requests, so that a remote store can prefetch the keys they need."""
+        """Record a round's requests, so that a remote store can prefetch the keys they need."""
         self._guesser = KeyGuesser(requests)
 
     def load(self, keys: Iterable[Key]) -> dict[Key, Row]:
@@ -268,7 +268,7 @@ class Store:
         values: Mapping[str, bytes | None],
         epochs: Mapping[int, int],
     ) -> None:
-        """Write a batch's changes. `was` has the earlier ledger rows, and None deletes a key."""
+        """Write a round's changes. `was` has the earlier ledger rows, and None deletes a key."""
         # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
         # first, which takes much longer than the copy.
         new = [_columns(row) for key, row in rows.items() if key not in was]
@@ -310,7 +310,7 @@ class Store:
     def commit(
         self, rows: Mapping[Key, Row], values: Mapping[str, bytes | None], *, sync: bool = True
     ) -> None:
-        """Commit the batch, and update the caches. See `Tables.commit` for `sync`.
+        """Commit the round, and update the caches. See `Tables.commit` for `sync`.
 
         Raises:
             StoreError, SupersededError: the outcome is unknown; the process must exit.
@@ -450,7 +450,7 @@ class Store:
         return self._checked(*rows[0]) if rows else None
 
     def _read_ahead(self, key: str, guesser: KeyGuesser) -> bytes | None:
-        """Read a value, along with the values that the rest of the batch will probably need."""
+        """Read a value, along with the values that the rest of the round will probably need."""
         if len(key) > self.tables.key_length_max:
             return self._read_value(key)
         peek = self._values.peek
@@ -532,8 +532,8 @@ def _transition(row: Row) -> tuple[object, ...]:
 class OpenRows:
     """The number of open rows, updated from each write without rereading the ledger.
 
-    Rows from before a restart are counted in pages between batches, because there may be millions.
-    A batch adjusts the count only for rows in the pages that have already been counted.
+    Rows from before a restart are counted in pages between rounds, because there may be millions.
+    A round adjusts the count only for rows in the pages that have already been counted.
 
     Attributes:
         count: the number of open rows up to `counted_to`.

@@ -1,6 +1,6 @@
 """Runs a service in this process, without an actor, thread or network, for `raytx.testing`.
 
-The handlers, ledger and batches work exactly as in a deployment. The contract check also observes
+The handlers, ledger and rounds work exactly as in a deployment. The contract check also observes
 every handler call.
 """
 
@@ -44,16 +44,16 @@ from raytx.storage.tables import PURGED
 from raytx.wire.messages import (
     SCHEMA_VERSION,
     Command,
-    CommandBatch,
+    CommandBundle,
     Kind,
     Reply,
-    ReplyBatch,
+    ReplyBundle,
     Status,
 )
 from raytx.wire.records import encode
 from raytx.wire.step_names import BUILT_IN, kind_of
 
-_COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
+_COMMANDS = msgspec.msgpack.Decoder(CommandBundle)
 # The state names, indexed by value, which is faster than reading each member's `name`.
 _STATE_NAMES = [state.name for state in RowState]
 
@@ -114,10 +114,10 @@ class LocalService:
         )
 
     def arrive(self, payload: bytes) -> None:
-        batch = _COMMANDS.decode(payload)
-        self._retention = self._retention.joined(batch.watermark_ms, batch.exempt)
-        peer = f"{batch.sender}/{batch.incarnation}"
-        self._pending.extend([Work(command, peer) for command in batch.commands])
+        bundle = _COMMANDS.decode(payload)
+        self._retention = self._retention.joined(bundle.watermark_ms, bundle.exempt)
+        peer = f"{bundle.sender}/{bundle.incarnation}"
+        self._pending.extend([Work(command, peer) for command in bundle.commands])
 
     def run_round(self, wall_ms: int, now_ms: int) -> list[Mail]:
         works = self._pending
@@ -162,7 +162,7 @@ class LocalService:
             if work.peer:
                 by_peer.setdefault(work.peer, []).append(reply)
         return [
-            Mail(peer, encode(ReplyBatch(SCHEMA_VERSION, replies)))
+            Mail(peer, encode(ReplyBundle(SCHEMA_VERSION, replies)))
             for peer, replies in by_peer.items()
         ]
 

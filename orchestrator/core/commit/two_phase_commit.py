@@ -162,7 +162,7 @@ class TwoPhaseCommit:
             self.finishing.on_reply(txn, progress, reply)
             if txn.decided is None:
                 txn.driver.on_rollback_reply(txn, progress, reply.code)
-        # `Coordinator.receive` reviews the waits of a decided transaction once for each batch.
+        # `Coordinator.receive` reviews the waits of a decided transaction once for each bundle.
         if txn.waits and txn.decided is None:
             self.attempts.review_waits(txn)
 

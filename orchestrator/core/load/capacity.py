@@ -40,14 +40,14 @@ class Capacity:
         self._waiting_max = max(1, open_max // SERVICE_PARTS)
         self._outside_max = max(1, open_max // OPERATION_PARTS)
         self._share = open_max // STARTED_PARTS
-        # The result of `_overload_of` for each flow, during one batch of submits.
+        # The result of `_overload_of` for each flow, during one bundle of submits.
         self._overloads: dict[str, Overload | None] = {}
 
-    def begin_batch(self) -> None:
+    def begin_bundle(self) -> None:
         self._overloads.clear()
 
     def overload_for(self, request: SubmitRequest) -> Overload | None:
-        """Return the overload that keeps a submit of the current batch out, if there is one."""
+        """Return the overload that keeps a submit of the current bundle out, if there is one."""
         flow = request.flow
         slots = len(self._open)
         if request.origin is not None and len(self._open.unattended) >= self._waiting_max:

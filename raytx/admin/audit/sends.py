@@ -19,7 +19,7 @@ _LINKS_AT_ONCE = 128
 
 
 class LinkedTransactions:
-    """Loads the other ends of some transactions' links, in batches of limited size."""
+    """Loads the other ends of some transactions' links, in chunks of limited size."""
 
     def __init__(
         self,

@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import msgspec
 
-from raytx.actors.runtime.batches.batch import why_no_snapshots
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.migrations.state_migrations import pending_migrations
 from raytx.actors.runtime.queries.settled_state import settle_copy
+from raytx.actors.runtime.rounds.round_runner import why_no_snapshots
 from raytx.admin.data.backup import draft_of
 from raytx.application.app import App
 from raytx.definitions.service_kind import ServiceKind

@@ -50,7 +50,7 @@ def free_all(place: Place, operator: Operator, *, who: str, reason: str) -> Free
     retries: list[ActionResult] = []
     # Work that was being parked at the close reaches the log a moment later.
     while left := _not_retried(place, retries):
-        for ids, served in _batches(left):
+        for ids, served in _chunks(left):
             retries += operator.retry(ids, who=who, reason=reason, served=served, looked_up=False)
     return FreedWork(is_closed, retries)
 
@@ -60,7 +60,7 @@ def _not_retried(place: Place, retries: list[ActionResult]) -> list[TransactionS
     return [summary for summary in parked_by_loss(place) if summary.transaction not in retried]
 
 
-def _batches(parked: list[TransactionSummary]) -> Iterator[tuple[list[str], list[str] | None]]:
+def _chunks(parked: list[TransactionSummary]) -> Iterator[tuple[list[str], list[str] | None]]:
     """Only an undecided transaction takes the finding that nothing was served."""
     undecided = [summary.transaction for summary in parked if not summary.decided_ms]
     decided = [summary.transaction for summary in parked if summary.decided_ms]

@@ -17,11 +17,11 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.values.redaction import as_written
 from raytx.wire.batches import BATCH_FLOW
 
-# The search reads no further children once it has found this many, or has read this many batches
-# of parents. Each generation of a chain takes a batch.
+# The search reads no further children once it has found this many, or has read this many chunks
+# of parents. Each generation of a chain takes a chunk.
 FOUND_MAX: Final = 5_000
-BATCHES_MAX: Final = 200
-_BATCH_PARENTS_MAX: Final = 10
+CHUNKS_MAX: Final = 200
+_CHUNK_PARENTS_MAX: Final = 10
 LISTED_MAX: Final = 100
 _INDENT_MAX: Final = 4
 
@@ -117,9 +117,9 @@ def descendants_of(log: LogReader, root: str, children: Sequence[ChildView]) -> 
     generations = {root: 0}
     unread = deque[str]()
 
-    def add(batch: Iterable[ChildView]) -> None:
+    def add(chunk: Iterable[ChildView]) -> None:
         new = []
-        for child in batch:
+        for child in chunk:
             if child.transaction not in generations:
                 generation = generations[child.parent] + 1
                 found.append(replace(child, generation=generation))
@@ -129,10 +129,10 @@ def descendants_of(log: LogReader, root: str, children: Sequence[ChildView]) -> 
         unread.extend(sorted(log.possible_parents(new)))
 
     add(children)
-    for _ in range(BATCHES_MAX):
+    for _ in range(CHUNKS_MAX):
         if not unread or len(found) >= FOUND_MAX:
             break
-        add(_children(log, [unread.popleft() for _ in range(min(len(unread), _BATCH_PARENTS_MAX))]))
+        add(_children(log, [unread.popleft() for _ in range(min(len(unread), _CHUNK_PARENTS_MAX))]))
     return Descendants(
         count=len(found),
         open=sum(one.is_open for one in found),

@@ -1,4 +1,4 @@
-"""The disk that most simulations use: a journal of batches that are written and then synced."""
+"""The disk that most simulations use: a journal of writes that are written and then synced."""
 
 from collections.abc import Callable, Iterable
 from enum import StrEnum
@@ -16,7 +16,7 @@ class Point(StrEnum):
 class Journal:
     """The durable data of one role.
 
-    `entries` are the committed batches, oldest first. `synced` is the number of entries that
+    `entries` are the committed writes, oldest first. `synced` is the number of entries that
     survive a power loss. Journals with the same initial entries share them as `beginning`. `owner`
     counts how often the journal was opened, and is used to fence earlier owners. While `is_full` is
     set, new work is refused and open work uses reserved space. `at` is called at every `Point` of
@@ -45,9 +45,9 @@ class Journal:
         self.at(self, Point.SYNCED)
 
     def lose_unsynced(self, kept: int) -> int:
-        """Simulate a power loss, and return the number of lost batches.
+        """Simulate a power loss, and return the number of lost writes.
 
-        `kept` is the number of unsynced batches that survive.
+        `kept` is the number of unsynced writes that survive.
         """
         length = min(self.synced + kept, len(self.entries))
         lost = len(self.entries) - length

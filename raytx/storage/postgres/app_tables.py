@@ -1,6 +1,6 @@
 """A service's store whose write transactions also write the app's own tables.
 
-The first handler of a batch begins the database transaction, which starts by claiming the store's
+The first handler of a round begins the database transaction, which starts by claiming the store's
 next commit number. Such a transaction cannot simply be resent. After a lost connection, the claim
 shows whether the transaction was committed. If it was not committed, `TransactionLostError` tells
 the caller to run the handlers again.
@@ -49,14 +49,14 @@ class AppTables(PostgresServiceTables):
     _is_lent = False
 
     def transaction(self, timeouts: Timeouts) -> AppTransaction:
-        """Return the batch's database transaction, which is begun on the first call."""
+        """Return the round's database transaction, which is begun on the first call."""
         if self._transaction is None:
             first = f"{self._claim_statement()}, {_MARK.format(store=self._store.number)}"
             self._transaction = self._lend(timeouts, first=first)
         return self._transaction
 
     def read[T](self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
-        """Call the app's code between batches, in a read-only transaction with one snapshot.
+        """Call the app's code between rounds, in a read-only transaction with one snapshot.
 
         Raises `TransactionLostError` if the connection is lost.
         """

@@ -11,7 +11,7 @@ are skipped. It does not undo `setseed()`, and cannot remove a custom setting su
 which later handlers read as `''` instead of NULL.
 
 Initially deferred constraints fire when the handler returns. An initially immediate one is checked
-only then too if it was created in the same batch, if a deferred constraint has the same name, or if
+only then too if it was created in the same round, if a deferred constraint has the same name, or if
 the role lacks USAGE on its schema.
 """
 
@@ -115,7 +115,7 @@ class AppTransaction:
             )
         with without_values():
             # Check deferred constraints now, because a violation at COMMIT would also fail the
-            # steps of other transactions in the batch.
+            # steps of other transactions in the round.
             self._next_savepoint(after="SET CONSTRAINTS ALL IMMEDIATE")
 
     def undo(self) -> None:

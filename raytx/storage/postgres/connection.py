@@ -70,7 +70,7 @@ WHERE current_setting(name, true) IS NOT NULL;
 SELECT set_config('synchronous_commit', 'on', false)
 WHERE current_setting('synchronous_commit') <> 'remote_apply'
 """
-# Errors that only a successor can get past: a bad value, which is dropped with its batch, and a
+# Errors that only a successor can get past: a bad value, which is dropped with its write, and a
 # missing schema, table or function, which an opening recreates or reports as damage.
 _FOR_SUCCESSOR: Final = ("22", "3F000", "42P01", "42883")
 _OIDS: Final = {"bigint": 20, "bytea": 17, "text": 25}

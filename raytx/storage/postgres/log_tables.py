@@ -33,7 +33,7 @@ CUTS_MAX = 1_000
 RECORD_BYTES_MAX = 8_192
 FLOW_ROWS_MAX = 8_192
 # A key that was wrongly assumed to be new makes the log reload its memory. The keys of this many
-# batches are then looked up, so that frequent repeats cause few reloads.
+# groups are then looked up, so that frequent repeats cause few reloads.
 LOOK_UPS_AFTER_REPEAT = 5_000
 # The sequence leaves out the keys of this very write, which is sent again if its answer is lost.
 # Adding 0 keeps the planner from searching by that column.

@@ -76,7 +76,7 @@ _CHUNKS = tuple((width, f" ({','.join('?' * width)})") for width in (256, 16, 1)
 _ROWS_AT_ONCE = 32
 # With FAIL, SQLite does not need a statement journal to undo a single statement.
 _ON_CONFLICT: Final = {"insert": "FAIL", "add": "IGNORE", "upsert": "REPLACE"}
-# The number of rows purged per batch, small enough not to delay the batch.
+# The number of rows purged per round, small enough not to delay the round.
 PURGE_ROWS_MAX = 256
 _PURGEABLE = (
     "SELECT txn, step, state FROM ledger WHERE (txn, step) > (?, ?) AND txn < ? "

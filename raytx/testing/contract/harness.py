@@ -33,11 +33,11 @@ from raytx.wire.messages import (
     SCHEMA_VERSION,
     Caution,
     Command,
-    CommandBatch,
+    CommandBundle,
     Kind,
     LockTerms,
     Reply,
-    ReplyBatch,
+    ReplyBundle,
     Status,
 )
 from raytx.wire.records import encode
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from raytx.actors.runtime.handlers.operation import BoundService
     from raytx.testing.databases.scratch_database import ScratchDatabase
 
-_REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
+_REPLIES = msgspec.msgpack.Decoder(ReplyBundle)
 _NOTHING_DONE = frozenset({Status.NO, Status.NOT_YET, Status.ERROR, Status.VIOLATION})
 
 
@@ -258,20 +258,22 @@ class ContractHarness:
         return {row.row.step: row for row in rows if row.row.transaction == transaction_id(number)}
 
     def send_all(self, messages: Sequence[StepMessage]) -> list[Reply]:
-        """Send several messages as one batch, and return all replies."""
+        """Send several messages as one round, and return all replies."""
         replies = self.post(messages)
         while self._participant.busy or self._participant.asked:
             replies.extend(self.answer(self.waits))
         return replies
 
     def post(self, messages: Sequence[StepMessage]) -> list[Reply]:
-        """Send several messages as one batch, but leave their external calls unanswered."""
+        """Send several messages as one round, but leave their external calls unanswered."""
         together = f" (one batch of {len(messages)})" if len(messages) > 1 else ""
         self.sent.extend(f"{message}{together}" for message in messages)
         for message in messages:
             self._open_books(message)
         self._participant.arrive(
-            encode(CommandBatch(SCHEMA_VERSION, "shard", "1", [self._command(m) for m in messages]))
+            encode(
+                CommandBundle(SCHEMA_VERSION, "shard", "1", [self._command(m) for m in messages])
+            )
         )
         return self._run_round()
 

@@ -157,7 +157,7 @@ class ScratchDatabase(PostgresConnection):
         self.url = url
         self.handler = "a handler"
         self.case = 0
-        self._in_batch = False
+        self._in_round = False
         self._misused = False
         super().__init__(url, "test", dbname=url.schema)
         allow(self.driver)
@@ -167,20 +167,20 @@ class ScratchDatabase(PostgresConnection):
         if begin := _BEGIN.match(statements):
             mode = "SET TRANSACTION READ ONLY" if begin[1] == READ_ONLY else ""
             statements = f"{_SAVEPOINT}; {mode}{statements[begin.end() :]}"
-            self._in_batch = True
+            self._in_round = True
         elif statements.startswith(ROLLBACK):
-            undo = f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}" if self._in_batch else ""
+            undo = f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}" if self._in_round else ""
             statements = undo + statements.removeprefix(ROLLBACK)
-            self._in_batch = False
-        elif statements == "COMMIT" and self._in_batch:
+            self._in_round = False
+        elif statements == "COMMIT" and self._in_round:
             statements = f"RELEASE {_SAVEPOINT}"
-            self._in_batch = False
+            self._in_round = False
         super().script(statements)
 
     def close(self) -> None:
         """Close the connection, as `AppTransaction` does after a misuse by a handler."""
         status = self.driver.info.transaction_status
-        if self._in_batch and status in (TransactionStatus.IDLE, TransactionStatus.ACTIVE):
+        if self._in_round and status in (TransactionStatus.IDLE, TransactionStatus.ACTIVE):
             self._misused = True
         super().close()
 

@@ -80,7 +80,7 @@ class Options:
             commit.
         followers: the number of transactions that are submitted right after another transaction
             commits.
-        small_limits: whether batches, pages, caches and undo logs hold only one or two entries.
+        small_limits: whether bundles, pages, caches and undo logs hold only one or two entries.
         signal: the probability that a waiting flow gets an event or is cancelled.
         skips: how often the wall clock skips to the next timeout of a flow during the faults.
         linger_ms: how long flows sleep after the faults before the clock skips to their timeouts.

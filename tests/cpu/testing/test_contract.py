@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from raytx import Call, NotYet, Refused, Service, State
 from raytx.actors import shop
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import RowState
 from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.actors.runtime.under_test.local import LocalService
@@ -427,7 +427,7 @@ def over(store, make_participant=LocalService):
             made = make_participant(self, journal, watch)
             if store is not Store:
                 made.store = store(made.tables)
-                made._runner = BatchRunner(self.name, made._operations, made.store)
+                made._runner = RoundRunner(self.name, made._operations, made.store)
             return made
 
     return Broken()

@@ -1,4 +1,4 @@
-"""The reads of a batch's handlers take a few round trips in total, not one per key."""
+"""The reads of a round's handlers take a few round trips in total, not one per key."""
 
 from contextlib import closing
 from enum import StrEnum
@@ -6,7 +6,7 @@ from enum import StrEnum
 import pytest
 
 from raytx.actors.runtime.handler_state.cache import GUESSES_MAX, KeyGuesser
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.handler_state.state import OperationState, RoundState
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.storage.engines import place_at
 from raytx.values.codec import encode_plain
@@ -46,7 +46,7 @@ def test_prefetching_stops_after_wrong_guesses():
     assert sum(bool(guesser.like(f"grand/{night}")) for night in range(100)) == GUESSES_MAX
 
 
-def test_a_batch_reads_its_values_with_one_query(store, monkeypatch):
+def test_a_round_reads_its_values_with_one_query(store, monkeypatch):
     write(store, {f"sku/{n}": bytes([n]) for n in range(0, 100, 2)})
     queries = []
     values = store.tables.values
@@ -60,7 +60,7 @@ def test_a_batch_reads_its_values_with_one_query(store, monkeypatch):
 
 def test_a_key_over_the_length_limit_is_refused_when_it_is_assigned(store):
     limit = store.tables.key_length_max
-    state = OperationState(BatchState(store.value, store.sorted_keys, limit))
+    state = OperationState(RoundState(store.value, store.sorted_keys, limit))
     longest = "".join(chr(0x10000 + n * 1_237) for n in range(limit))
     write(store, {longest: b"\1"})
     assert state[longest] == 1

@@ -1,4 +1,4 @@
-"""Starts, events, wakes and restarts take few round trips, whatever a batch's size."""
+"""Starts, events, wakes and restarts take few round trips, whatever a round's size."""
 
 import threading
 from contextlib import closing
@@ -130,24 +130,24 @@ def test_a_start_does_not_read_the_log(postgres_url, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_service_reads_the_holds_of_a_batch_together(postgres_url, monkeypatch):
-    def handle_batch(*arguments):
-        batches.append([])
+def test_a_service_reads_the_holds_of_a_round_together(postgres_url, monkeypatch):
+    def handle_round(*arguments):
+        rounds.append([])
         return handle_all(*arguments)
 
     def read(tables, transactions):
-        batches[-1].append(len(transactions))
+        rounds[-1].append(len(transactions))
         return lock_rows(tables, transactions)
 
     handle_all = SerializableRunner._handle_all
     lock_rows = PostgresServiceTables.lock_rows
     with connect(postgres_url, app=app, in_process=True) as client:
         handles = [client.submit("book", Order(seat=seat)) for seat in range(50)]
-        batches = []
+        rounds = []
         assert all(handle.waiting().answer(WAIT_S) for handle in handles)
-        monkeypatch.setattr(SerializableRunner, "_handle_all", handle_batch)
+        monkeypatch.setattr(SerializableRunner, "_handle_all", handle_round)
         monkeypatch.setattr(PostgresServiceTables, "lock_rows", read)
         for sent in [client.signal("paid", True, key=handle.key) for handle in handles]:
             sent.answer(WAIT_S)
         assert all(handle.outcome(WAIT_S).committed for handle in handles)
-    assert max(map(len, batches)) == 1
+    assert max(map(len, rounds)) == 1

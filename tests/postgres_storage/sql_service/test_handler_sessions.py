@@ -39,19 +39,19 @@ def database(postgres_url):
 
 @pytest.fixture(params=["deployment", "bench"])
 def run(request, database):
-    """Runs handlers one after the other, in one batch; returns whether each one's step is kept."""
+    """Runs handlers one after the other, in one round; returns whether each one's step is kept."""
     numbers = iter(range(1, 100))
     if request.param == "deployment":
         owner = database.open()
 
-        def in_a_batch(*plans):
+        def in_a_round(*plans):
             planned = {next(numbers): plan for plan in plans}
             owner.plans |= planned
             statuses = owner.run(*planned)
             assert ERROR not in statuses, owner.replies
             return [status is not NO for status in statuses]
 
-        yield in_a_batch
+        yield in_a_round
         return
     service = Scripted()
     with SqlServiceBench(service, database.data) as bench:

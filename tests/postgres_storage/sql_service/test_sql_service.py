@@ -91,7 +91,7 @@ def test_a_rollback_before_its_prepare_runs_no_handler(owner):
     assert owner.service.calls == 0
 
 
-def test_a_failing_step_is_undone_without_affecting_its_batch(database, owner, events):
+def test_a_failing_step_is_undone_without_affecting_its_round(database, owner, events):
     def wrapping(db):
         try:
             db.execute(DUPLICATE)
@@ -239,7 +239,7 @@ def test_a_deadlock_aborts_the_step_rather_than_the_other_session(database, owne
     assert database.effects() == [1, 2, 3]
 
 
-def test_a_new_day_can_begin_during_a_batch_and_while_a_reader_is_open(database, owner):
+def test_a_new_day_can_begin_during_a_round_and_while_a_reader_is_open(database, owner):
     owner.run(1)
     with database.reader():
         assert owner.run(2, work(3, day=1)) + owner.run(work(4, day=1)) == [YES] * 3
@@ -309,7 +309,7 @@ def test_a_service_survives_connections_cut_at_any_byte(database, postgres):
 
     def write():
         numbers = [len(done), len(done) + 1]
-        # Some batches also create the partition for a new day.
+        # Some rounds also create the partition for a new day.
         assert owner.run(*[work(one, day=one // 30) for one in numbers]) == [YES, YES]
         done.extend(numbers)
 
@@ -349,7 +349,7 @@ def test_a_query_reads_committed_data_and_cannot_write(database, owner):
         assert owner.query(count) == str(number)
 
 
-def test_a_query_timeout_does_not_harm_the_next_batch(owner):
+def test_a_query_timeout_does_not_harm_the_next_round(owner):
     def endless(db):
         db.pgconn.send_query(b"SELECT pg_sleep(600)")
         raise TookTooLongError

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from conformance.engines import PostgresEngine
-from conformance.log_batches import run_log
+from conformance.log_groups import run_log
 from postgres_storage.cutting_proxy import TO_CLIENT, proxy_before
 from postgres_storage.postgres_log import PostgresLog
 from raytx.orchestrator.transaction_log import store

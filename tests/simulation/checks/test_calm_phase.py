@@ -14,16 +14,16 @@ from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.wire.log_messages import AppendRequest, EpochRecord
 from raytx.wire.messages import (
-    ClientBatch,
+    ClientBundle,
     Command,
-    CommandBatch,
+    CommandBundle,
     Kind,
     LockWait,
-    OutcomeBatch,
+    OutcomeBundle,
     OutcomeMessage,
     OutcomeStatus,
     Reply,
-    ReplyBatch,
+    ReplyBundle,
     Status,
     SubmitRequest,
 )
@@ -36,13 +36,13 @@ Sent = tuple[str, bytes]
 
 def submit(number: int = 1) -> Sent:
     return "exchange", encode(
-        ClientBatch(1, "c", [SubmitRequest(number, "key", "saga", input=b"", duration_ms=0)])
+        ClientBundle(1, "c", [SubmitRequest(number, "key", "saga", input=b"", duration_ms=0)])
     )
 
 
 def command(attempt: int, kind: Kind = Kind.PREPARE) -> Sent:
     return "commands", encode(
-        CommandBatch(
+        CommandBundle(
             schema=1,
             sender="",
             incarnation="",
@@ -53,11 +53,11 @@ def command(attempt: int, kind: Kind = Kind.PREPARE) -> Sent:
 
 def reply(status: Status) -> Sent:
     return "replies", encode(
-        ReplyBatch(1, [Reply("t", "s", Kind.PREPARE, attempt=1, status=status)])
+        ReplyBundle(1, [Reply("t", "s", Kind.PREPARE, attempt=1, status=status)])
     )
 
 
-OUTCOME = "outcomes", encode(OutcomeBatch(1, [OutcomeMessage(1, "t", OutcomeStatus.COMMITTED)]))
+OUTCOME = "outcomes", encode(OutcomeBundle(1, [OutcomeMessage(1, "t", OutcomeStatus.COMMITTED)]))
 DECIDED = (
     "append",
     encode(
@@ -276,7 +276,7 @@ def test_only_parked_work_may_repeat_a_providers_prepare_and_only_once_per_execu
             "t", "lock", Kind.PREPARE, attempt=1, epoch=1, operation="op", execution=number
         )
         return "commands", encode(
-            CommandBatch(schema=1, sender="", incarnation="", commands=[locking])
+            CommandBundle(schema=1, sender="", incarnation="", commands=[locking])
         )
 
     record = EpochRecord(1, Parked("t", step="", code="E_TIMEOUT", message="too late", at_ms=0))

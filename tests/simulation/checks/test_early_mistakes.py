@@ -3,8 +3,8 @@
 import threading
 from unittest.mock import patch
 
-from raytx.actors.runtime.batches import erasure
 from raytx.actors.runtime.locking import runner
+from raytx.actors.runtime.rounds import erasure
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockTable
 from raytx.client.connection import Connection

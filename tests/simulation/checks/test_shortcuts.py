@@ -1,6 +1,6 @@
 """Schedules with shortcuts really use them, and the checks notice when one loses messages."""
 
-from raytx.rpc.batching import BatchingServer
+from raytx.rpc.bundling import BundlingServer
 from raytx.testing import Options
 from simulation.generated import simulator
 from simulation.planted import instead
@@ -15,6 +15,6 @@ def violations(options):
 
 def test_a_shortcut_that_carries_no_replies_is_found():
     assert not any(violations(with_shortcuts(CALM)))
-    with instead(BatchingServer, "_push"):
+    with instead(BundlingServer, "_push"):
         assert any(violations(with_shortcuts(CALM)))
         assert not any(violations(CALM))

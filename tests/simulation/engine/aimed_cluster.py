@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from itertools import chain
 
-from raytx.rpc.batching import LONG_POLL_S
+from raytx.rpc.bundling import LONG_POLL_S
 from raytx.testing.simulation.callers.operator import LATER_MS
 from raytx.testing.simulation.callers.waits import cancel_endless_flows
 from raytx.testing.simulation.clusters.aimed_cluster import AimedCluster

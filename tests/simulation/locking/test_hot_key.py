@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work, finish_first
 from raytx.actors.runtime.stored_state.store import Store
@@ -78,7 +78,7 @@ class Shop:
         self.stores = {
             service.name: Store(MemoryServiceTables(Journal(service.name))) for service in services
         }
-        self.runners = {s.name: BatchRunner(s.name, s.bound, self.stores[s.name]) for s in services}
+        self.runners = {s.name: RoundRunner(s.name, s.bound, self.stores[s.name]) for s in services}
         self.queues: dict[str, deque[Work]] = {service.name: deque() for service in services}
         self.order = order
         self.core = Coordinator(

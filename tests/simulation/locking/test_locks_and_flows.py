@@ -58,7 +58,7 @@ def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> Non
 @pytest.mark.parametrize("silenced", ["anomalies", "differences_from_serial_run"])
 def test_each_checker_independently_detects_reads_without_locks(silenced: str, monkeypatch) -> None:
     monkeypatch.setattr(invariants, silenced, lambda *_: ())
-    monkeypatch.setattr(StepChecks, "handle_all", lambda _, handle, *batch: handle(*batch))
+    monkeypatch.setattr(StepChecks, "handle_all", lambda _, handle, *given: handle(*given))
     few_keys = partial(list_append.make_transaction, keys=2)
     saga = replace(list_append.app.flow_named(list_append.SAGA), example=few_keys)
     simulator = Simulator(Workload(App(list_append.app.services, [saga]), saga.name))

@@ -110,12 +110,12 @@ def test_the_check_finds_each_kind_of_broken_history() -> None:
 
 BUGS = {
     "a cancel was confirmed": Edit(
-        "raytx.orchestrator.transaction_log.append:AppendBatch._late_cancel",
+        "raytx.orchestrator.transaction_log.append:AppendGroup._late_cancel",
         "self._store_act(record)",
         "pass",
     ),
     "a key moves twice": Edit(
-        "raytx.orchestrator.transaction_log.append:AppendBatch._redrive",
+        "raytx.orchestrator.transaction_log.append:AppendGroup._redrive",
         "acts = self._acts_on(origin.transaction)",
         "bound = txn; acts = []; self._stored.setdefault(txn, SEEN.get(txn)); "
         "SEEN[txn] = self._stored[txn]",
@@ -163,7 +163,7 @@ def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost()
     ],
 )
 def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted(begun, orders) -> None:
-    where = "raytx.orchestrator.transaction_log.append:AppendBatch._redrive"
+    where = "raytx.orchestrator.transaction_log.append:AppendGroup._redrive"
     options = Options(**orders, redrive=1.0, restore_after_ms=2 * DAY_MS)
     with BEGUN_WRITES[begun](), Edit(where, "self._loss.is_in_doubt(old.begun)", "False").applied():
         runs = (purchases.simulator().run(seed, options) for seed in range(300))

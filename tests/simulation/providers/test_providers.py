@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
@@ -42,8 +42,10 @@ async def _undo_once(self, pending):
     return await self._run(pending)
 
 
-def _without_call(self, work, row, batch):
-    return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
+def _without_call(self, work, row, this_round):
+    return this_round.acknowledge(
+        work.command, ledger.finished(row, work.command, this_round.now_ms)
+    )
 
 
 @pytest.mark.slow
@@ -57,7 +59,7 @@ def _without_call(self, work, row, batch):
         # All rollbacks share one idempotency key, so a provider ignores the second rollback.
         (Call, "of", lambda command, **_: _call_of(command)),
         # The ledger records a step as done although its external call was never made.
-        (BatchRunner, "_finish_outside", _without_call),
+        (RoundRunner, "_finish_outside", _without_call),
     ],
 )
 def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wrong: object) -> None:

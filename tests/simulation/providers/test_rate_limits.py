@@ -23,9 +23,9 @@ from raytx import (
     State,
     Tx,
 )
-from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.providers.call_queues import CallQueues
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
+from raytx.actors.runtime.rounds.in_doubt import InDoubtTracker
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.testing import Simulator, Workload, explore, given, provider_books
 from raytx.testing.simulation.sweeps.scripted_cluster import ScriptedCluster

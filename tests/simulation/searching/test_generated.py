@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from raytx import App, Flow, Tx
-from raytx.actors.runtime.batches import erasure
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.migrations.migrator import Migrator
+from raytx.actors.runtime.rounds import erasure
 from raytx.actors.runtime.steps.locks import Entry, LockTable
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule

@@ -17,7 +17,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.simulator import run_opening
 from raytx.wire.ids import epoch_of, partition_of_key
 from raytx.wire.log_messages import TakeRequest
-from raytx.wire.messages import CommandBatch, Inquiry, OutcomeStatus
+from raytx.wire.messages import CommandBundle, Inquiry, OutcomeStatus
 from raytx.wire.records import RECORD_SCHEMA, encode
 from raytx.wire.runs import of_reload
 from simulation.engine.failure_catalogue import ROWS
@@ -161,7 +161,7 @@ def test_a_superseded_shard_does_not_answer_inquiries_from_a_newer_epoch(
     cluster.send(NetworkMessage(flights, "shard-0", "inquire", call, inquiry))
     with patch.object(SeededRandom, "hits", lambda _, kind, __: kind == "to zombie"):
         cluster.run_until(cluster.now_ms + 2)
-    assert msgspec.msgpack.decode(call.answer.result(), type=CommandBatch).commands == []
+    assert msgspec.msgpack.decode(call.answer.result(), type=CommandBundle).commands == []
     settle(cluster)
     assert {"inquiry_above_epoch", "zombie_shard"} <= marked(cluster)
     assert not zombie.alive
@@ -310,4 +310,4 @@ def test_a_shard_that_asks_itself_gets_an_answer_and_not_its_own_request() -> No
     shard = cluster.roles["shard-0"]
     shard.loop.run(shard.loop.create_task, ask())
     cluster.run_until(cluster.now_ms + 100)
-    assert msgspec.msgpack.decode(answers[0], type=CommandBatch).commands == []
+    assert msgspec.msgpack.decode(answers[0], type=CommandBundle).commands == []

@@ -19,7 +19,7 @@ from typer.testing import CliRunner
 from raytx import DefiniteError
 from raytx.cli.main import cli
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.rpc import batching
+from raytx.rpc import bundling
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule, search
 from raytx.testing.simulation.clusters.app_errors import Breach
@@ -71,9 +71,9 @@ def test_faults_last_until_the_work_has_ended(trips) -> None:
 
 
 def test_random_limits_are_listed_as_faults_and_restored(trips) -> None:
-    usual = batching.BATCH_MAX
+    usual = bundling.BUNDLE_MAX
     assert ("small batching.BATCH_MAX", 1) in trips.run(0, Options(random_limits=1.0)).fired
-    assert usual == batching.BATCH_MAX
+    assert usual == bundling.BUNDLE_MAX
 
 
 def test_a_variation_departs_from_its_schedule_only_at_its_fork(trips) -> None:
@@ -218,7 +218,7 @@ def test_the_printed_command_repeats_a_violation_of_a_varied_schedule() -> None:
         (text,) = json.loads(result.stdout)["violations"]
         return text
 
-    with patch.object(schedule, "findings", findings), patch("raytx.testing.run_all.BATCH", 1):
+    with patch.object(schedule, "findings", findings), patch("raytx.testing.run_all.CHUNK", 1):
         text = violation("test simulation.trips:book_trip --only simulator --seeds 6")
         assert violation(text.partition("replay: raytx ")[2]) == text
 

@@ -31,7 +31,7 @@ from raytx.storage.data_directory import DataDirectory
 from raytx.telemetry.event_log import newest_tracebacks
 from raytx.testing import check_app
 from raytx.testing.run_all import CheckPlan, run_all
-from raytx.wire.messages import ClientBatch, Command, Kind, Status, SubmitRequest
+from raytx.wire.messages import ClientBundle, Command, Kind, Status, SubmitRequest
 from raytx.wire.records import Decided, encode
 from unit.actors.runtime.actor_rig import ActorRig
 from unit.console.site import begun, transaction_id, write_log
@@ -370,7 +370,7 @@ async def test_the_shard_logs_a_request_builders_traceback_for_show(monkeypatch,
         submit = SubmitRequest(
             number=1, key="key", flow="sample", input=encode_plain(Order()), duration_ms=30_000
         )
-        await shard.exchange(encode(ClientBatch(1, "client", [submit])))
+        await shard.exchange(encode(ClientBundle(1, "client", [submit])))
     finally:
         shard._watchdog.close()
     transaction = logged_failures(tmp_path)[0]["transaction"]

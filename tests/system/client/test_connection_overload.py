@@ -16,7 +16,7 @@ from raytx.wire.messages import OutcomeStatus, SubmitRequest
 
 FLOOD = 50_000
 OPEN_MAX = 4_096
-BATCH = 1_000
+CHUNK = 1_000
 GROWTH_BYTES_MAX = 32 * 2**20
 
 
@@ -69,10 +69,10 @@ def test_a_shard_refuses_submits_beyond_its_limit_without_a_record_or_command(oc
     core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
     refused = 0
     logged = 0
-    for first in range(0, FLOOD, BATCH):
+    for first in range(0, FLOOD, CHUNK):
         requests = [
             (ReplyTo("c", n), SubmitRequest(n, f"k{n}", "s", INPUT, duration_ms=0))
-            for n in range(first, first + BATCH)
+            for n in range(first, first + CHUNK)
         ]
         effects = core.submit(requests, 1_000)
         for lookup in effects.lookups:

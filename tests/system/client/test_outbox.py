@@ -45,7 +45,7 @@ def test_submits_cancels_and_events_are_stored(host, tmp_path, end, caplog):
 
 
 def test_submits_that_wait_for_room_are_handed_over(tmp_path, monkeypatch):
-    monkeypatch.setattr(outbox, "BATCH_MAX", 4)
+    monkeypatch.setattr(outbox, "BUNDLE_MAX", 4)
     settings = Settings(shards=1, open_transactions_max=8)
     with connect(tmp_path, app=club.app, in_process=True, settings=settings) as client:
         for _ in range(60):
@@ -99,7 +99,7 @@ def test_unread_permanent_refusals_are_logged_and_raised(host, tmp_path, caplog,
     assert "E_UNKNOWN (event paid for nobody)" in caplog.text
 
 
-def test_a_mixed_batch_raises_only_for_requests_that_can_be_sent_again(host, tmp_path, caplog):
+def test_a_mixed_bundle_raises_only_for_requests_that_can_be_sent_again(host, tmp_path, caplog):
     assert host.submit("join", {}, key="conflict").outcome(WAIT_S).committed
     Operator(host).pause(flow="pay", who="ann", reason="stocktaking")
     client = connect(tmp_path)

@@ -29,8 +29,8 @@ from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, starting_aga
 from raytx.storage.processes import this_process
 from raytx.wire.messages import (
     SCHEMA_VERSION,
-    ClientBatch,
-    OutcomeBatch,
+    ClientBundle,
+    OutcomeBundle,
     OutcomeMessage,
     OutcomeStatus,
     SubmitRequest,
@@ -43,7 +43,7 @@ class Shard:
     """Answers for one shard, directly or through the gateway.
 
     Attributes:
-        is_full: decides whether to refuse a submit, given how many in its batch were already
+        is_full: decides whether to refuse a submit, given how many in its bundle were already
             admitted.
         submitted: keys of the submits that were admitted.
         refused: keys of the submits that were refused.
@@ -57,10 +57,10 @@ class Shard:
         self.endpoint = Endpoint({"exchange": self.exchange})
 
     async def exchange(self, payload: bytes) -> bytes:
-        batch = msgspec.msgpack.decode(payload, type=ClientBatch)
+        bundle = msgspec.msgpack.decode(payload, type=ClientBundle)
         admitted = []
         told = []
-        for one in batch.submits:
+        for one in bundle.submits:
             if self.is_full(len(admitted)):
                 self.refused.append(one.key)
                 told.append(overloaded(one))
@@ -69,12 +69,12 @@ class Shard:
         self.submitted += [one.key for one in admitted]
         told += [
             OutcomeMessage(one.number, "0" * 32, OutcomeStatus.COMMITTED)
-            for one in [*admitted, *batch.lookups]
+            for one in [*admitted, *bundle.lookups]
             if self.answers_all or not one.key.startswith("wait")
         ]
         if not told:
             await asyncio.Event().wait()
-        return msgspec.msgpack.encode(OutcomeBatch(SCHEMA_VERSION, told))
+        return msgspec.msgpack.encode(OutcomeBundle(SCHEMA_VERSION, told))
 
 
 def overloaded(submit: SubmitRequest) -> OutcomeMessage:

@@ -58,7 +58,7 @@ from raytx.testing import run_all
 chunks = run_all._chunks
 run_all._chunks = lambda plan, results: islice(chunks(plan, results), 4 * len(results.tested))
 run_all._run_required = lambda plan, path, results: None
-run_all.BATCH = 1
+run_all.CHUNK = 1
 cli()
 """
 

@@ -35,11 +35,11 @@ from raytx.telemetry.watchdog import CHECKS, ProgressCounter, Watchdog
 from raytx.wire.ids import make_id, partition_of_key
 from raytx.wire.log_messages import AppendRequest, RedoReply, TakeRequest
 from raytx.wire.messages import (
-    ClientBatch,
+    ClientBundle,
     Command,
-    CommandBatch,
+    CommandBundle,
     Kind,
-    ReplyBatch,
+    ReplyBundle,
     Status,
     SubmitRequest,
 )
@@ -185,7 +185,7 @@ class Request(BaseModel):
 
 
 class Slow(Service):
-    """A service whose prepare hangs forever or, in a long batch, pauses for each message."""
+    """A service whose prepare hangs forever or, in a long round, pauses for each message."""
 
     name = "slow"
     each_s = 0.0
@@ -276,7 +276,7 @@ def prepares(*requests: Request) -> bytes:
         )
         for n, request in enumerate(requests)
     ]
-    return encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=commands))
+    return encode(CommandBundle(schema=1, sender="shard-0", incarnation="a", commands=commands))
 
 
 async def test_a_service_exits_if_its_handler_never_returns(
@@ -307,7 +307,7 @@ async def test_a_service_exits_if_its_external_calls_block_forever(
     )
     asking = asyncio.ensure_future(
         host.exchange(
-            encode(CommandBatch(schema=1, sender="s", incarnation="a", commands=[command]))
+            encode(CommandBundle(schema=1, sender="s", incarnation="a", commands=[command]))
         )
     )
     what, _, stack = await found_out(ends)
@@ -317,7 +317,7 @@ async def test_a_service_exits_if_its_external_calls_block_forever(
     await host.close()
 
 
-async def test_a_long_batch_with_progress_does_not_trigger_the_watchdog(
+async def test_a_long_round_with_progress_does_not_trigger_the_watchdog(
     tmp_path, ends: Ends, monkeypatch
 ) -> None:
     monkeypatch.setattr(Slow, "each_s", 0.2)
@@ -325,13 +325,13 @@ async def test_a_long_batch_with_progress_does_not_trigger_the_watchdog(
     replies = []
     async with asyncio.timeout(WAIT_S):
         replies += msgspec.msgpack.decode(
-            await host.exchange(prepares(*[Request()] * 10)), type=ReplyBatch
+            await host.exchange(prepares(*[Request()] * 10)), type=ReplyBundle
         ).replies
         while sum(reply.status is Status.YES for reply in replies) < 10:
             answer = await host.exchange(
-                encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=[]))
+                encode(CommandBundle(schema=1, sender="shard-0", incarnation="a", commands=[]))
             )
-            replies += msgspec.msgpack.decode(answer, type=ReplyBatch).replies
+            replies += msgspec.msgpack.decode(answer, type=ReplyBundle).replies
     # Without WORKING replies, a shard would assume that the message was lost.
     assert {reply.status for reply in replies} == {Status.YES, Status.WORKING}
     assert not ends.reported, "one round of two seconds, each message a progress"
@@ -391,7 +391,7 @@ async def test_a_shard_exits_if_its_request_builder_never_returns(
     submit = SubmitRequest(
         number=1, key=key, flow="order", input=encode_plain(Request(loops=True)), duration_ms=30_000
     )
-    asking = asyncio.ensure_future(shard.exchange(encode(ClientBatch(1, "client", [submit]))))
+    asking = asyncio.ensure_future(shard.exchange(encode(ClientBundle(1, "client", [submit]))))
     what, _, stack = await found_out(ends)
     assert what == "event loop"
     assert "in build" in stack

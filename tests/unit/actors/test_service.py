@@ -1,11 +1,11 @@
-"""The definition of a service, its state, and batches of messages through a real store."""
+"""The definition of a service, its state, and rounds of messages through a real store."""
 
 from typing import Any
 
 import pytest
 
-from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.handler_state.state import OperationState, RoundState
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -39,14 +39,14 @@ class ServiceRig:
 
     def open(self):
         self.store = Store(SqliteServiceTables(self.path, "vault", "run"))
-        self.runner = BatchRunner("vault", self.service.bound, self.store)
+        self.runner = RoundRunner("vault", self.service.bound, self.store)
 
     def run(self, *works, retention=Retention(), now_ms=50):  # noqa: B008
         given = [work if isinstance(work, Work) else Work(work, "peer") for work in works]
         return [outcome.reply for outcome in self.runner.run(given, retention, now_ms)]
 
     def state(self):
-        return OperationState(BatchState(self.store.value, self.store.sorted_keys))
+        return OperationState(RoundState(self.store.value, self.store.sorted_keys))
 
     def rows(self):
         reader = self.service.reader(SqliteServiceSnapshot(self.path))
@@ -165,8 +165,8 @@ def test_the_error_for_an_invalid_definition_names_class_and_method(methods, tol
 
 
 def test_reading_a_value_returns_a_copy():
-    batch = BatchState(lambda _: None, lambda: ())
-    state = OperationState(batch)
+    this_round = RoundState(lambda _: None, lambda: ())
+    state = OperationState(this_round)
     given = [1]
     state["a"] = given
     given.append(2)
@@ -175,21 +175,21 @@ def test_reading_a_value_returns_a_copy():
 
 
 def test_writes_take_effect_only_when_they_are_merged_into_the_state():
-    batch = BatchState({"kept": b"\x01", "gone": b"\x02"}.get, lambda: ("kept", "gone"))
-    dropped = OperationState(batch)
+    this_round = RoundState({"kept": b"\x01", "gone": b"\x02"}.get, lambda: ("kept", "gone"))
+    dropped = OperationState(this_round)
     dropped["new"] = 5
     del dropped["kept"]
     assert "kept" not in dropped
-    merged = OperationState(batch)
+    merged = OperationState(this_round)
     assert merged["kept"] == 1
     assert "new" not in merged
     del merged["gone"]
     merged["new"] = None
     merged.merge()
-    after = OperationState(batch)
+    after = OperationState(this_round)
     assert dict(after) == {"kept": 1, "new": None}
     assert len(after) == 2
-    assert batch.writes == {"gone": None, "new": b"\xc0"}
+    assert this_round.writes == {"gone": None, "new": b"\xc0"}
 
 
 def test_the_bench_discards_the_writes_of_a_handler_that_refuses():
@@ -200,7 +200,7 @@ def test_the_bench_discards_the_writes_of_a_handler_that_refuses():
 
 
 def test_missing_and_invalid_keys_raise_errors():
-    state = OperationState(BatchState(lambda _: None, lambda: ()))
+    state = OperationState(RoundState(lambda _: None, lambda: ()))
     assert state.get("no") is None
     assert state.get("no", 7) == 7
     with pytest.raises(KeyError):
@@ -211,7 +211,7 @@ def test_missing_and_invalid_keys_raise_errors():
         state[1] = 1  # type: ignore[index]
 
 
-# Batches
+# Rounds
 
 
 def test_a_prepared_step_can_be_committed(rig):
@@ -253,7 +253,7 @@ def test_repeated_messages_take_effect_once(rig):
     assert dict(rig.state()) == {"balance": 90, "held": 0, "tried": 1}
 
 
-def test_one_batch_sees_its_own_rows_in_order(rig):
+def test_one_round_sees_its_own_rows_in_order(rig):
     replies = {
         (r.kind, r.attempt): r for r in rig.run(message(P), message(R), message(P, attempt=2))
     }
@@ -305,7 +305,7 @@ def test_an_unknown_operation_is_refused_at_prepare_but_retried_at_perform(rig):
     assert again.status is Status.ERROR
 
 
-def test_a_failing_message_does_not_affect_the_rest_of_its_batch(rig, occurred):
+def test_a_failing_message_does_not_affect_the_rest_of_its_round(rig, occurred):
     replies = {r.transaction: r for r in rig.run(message(P, 1), message(P, 2, 13), message(P, 3))}
     assert [replies[txn(n)].status for n in (1, 2, 3)] == [Status.YES, Status.ERROR, Status.YES]
     poison = replies[txn(2)]
@@ -358,7 +358,7 @@ def test_a_rollback_during_the_external_call_is_noticed(rig):
     assert rig.run(command)[0].code == "E_LATE_PREPARE"
 
 
-def test_an_old_epoch_is_fenced_at_any_position_in_the_batch(rig):
+def test_an_old_epoch_is_fenced_at_any_position_in_the_round(rig):
     replies = {r.transaction: r for r in rig.run(message(P, 1, epoch=4), message(P, 2, epoch=5))}
     assert replies[txn(1)].status is Status.FENCED
     assert replies[txn(2)].status is Status.YES
@@ -408,7 +408,7 @@ def test_a_result_of_the_wrong_type_is_an_error(tmp_path):
     create_store(tmp_path / "s.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "s.sqlite", "vault", "run"))
     reply = (
-        BatchRunner("vault", service.bound, store)
+        RoundRunner("vault", service.bound, store)
         .run([Work(message(P), "p")], Retention(), 1)[0]
         .reply
     )
@@ -430,13 +430,13 @@ def test_a_superseded_store_does_nothing(rig):
 def test_a_removed_operation_keeps_its_holds(rig, occurred):
     rig.run(message(P))
     remaining = {name: operation for name, operation in rig.service.bound.items() if name != "hold"}
-    rig.runner = BatchRunner("vault", remaining, rig.store)
+    rig.runner = RoundRunner("vault", remaining, rig.store)
     for kind in (C, R):
         reply = rig.run(message(kind))[0]
         assert reply.status == Status.ERROR
         assert reply.code == "E_SERVICE_ERROR"
         assert "no longer has the operation 'hold': deploy a version that has it" in reply.message
     assert [row.state for row in rig.rows().values()] == ["PREPARED"]
-    rig.runner = BatchRunner("vault", rig.service.bound, rig.store)
+    rig.runner = RoundRunner("vault", rig.service.bound, rig.store)
     assert rig.run(message(C))[0].status is Status.ACK
     occurred("operation_removed")

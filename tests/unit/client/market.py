@@ -27,7 +27,7 @@ from raytx.testing.simulation.processes.process import Ports
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
 from raytx.values.json_styles import NO_STYLES
-from raytx.wire.messages import ClientBatch
+from raytx.wire.messages import ClientBundle
 
 DAY_MS = 24 * 3_600_000
 
@@ -185,9 +185,9 @@ class Market:
             if (actor, method) in self.cut:
                 raise IndefiniteError("E_UNREACHABLE", f"{actor} is cut off")
             if method == "exchange":
-                batch = msgspec.msgpack.decode(payload, type=ClientBatch)
+                bundle = msgspec.msgpack.decode(payload, type=ClientBundle)
                 for kind in ("submits", "lookups", "signals"):
-                    self.sent[kind] += len(getattr(batch, kind))
+                    self.sent[kind] += len(getattr(bundle, kind))
             return await port.call(payload)
 
         return SimpleNamespace(call=call)

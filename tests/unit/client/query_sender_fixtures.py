@@ -19,9 +19,9 @@ from raytx.deploy.connection.ray_share import RayShare
 from raytx.errors import ErrorCode, IndefiniteError
 from raytx.wire.messages import (
     SCHEMA_VERSION,
-    QueryBatch,
+    QueryBundle,
     QueryReply,
-    QueryReplyBatch,
+    QueryReplyBundle,
     QueryRequest,
 )
 
@@ -41,13 +41,13 @@ class Payment:
 
     async def call(self, payload: bytes) -> bytes:
         await self.open.wait()
-        queries = msgspec.msgpack.decode(payload, type=QueryBatch).queries
+        queries = msgspec.msgpack.decode(payload, type=QueryBundle).queries
         if self.failures:
             self.failures -= 1
             raise IndefiniteError(ErrorCode.UNREACHABLE, "payment restarts")
         self.calls.append(queries)
         replies = [self.answer(query) for query in queries]
-        return msgspec.msgpack.encode(QueryReplyBatch(SCHEMA_VERSION, replies))
+        return msgspec.msgpack.encode(QueryReplyBundle(SCHEMA_VERSION, replies))
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import msgspec
 from raytx.errors import ErrorCode, IndefiniteError
 from raytx.wire.messages import (
     SCHEMA_VERSION,
-    ClientBatch,
-    OutcomeBatch,
+    ClientBundle,
+    OutcomeBundle,
     OutcomeMessage,
     OutcomeStatus,
     SubmitRequest,
@@ -30,16 +30,16 @@ class Shard:
         self.breaks = False
 
     async def call(self, payload: bytes) -> bytes:
-        batch = msgspec.msgpack.decode(payload, type=ClientBatch)
-        self.submits += batch.submits
+        bundle = msgspec.msgpack.decode(payload, type=ClientBundle)
+        self.submits += bundle.submits
         answers = [
-            answer for submit in batch.submits if (answer := self.answer(submit)) is not None
+            answer for submit in bundle.submits if (answer := self.answer(submit)) is not None
         ]
         if not answers:
             await self.gone.wait()
             if self.breaks:
                 raise IndefiniteError(ErrorCode.UNREACHABLE, "the connection broke")
-        return msgspec.msgpack.encode(OutcomeBatch(SCHEMA_VERSION, answers, self.full_ms))
+        return msgspec.msgpack.encode(OutcomeBundle(SCHEMA_VERSION, answers, self.full_ms))
 
 
 def full(retry_after_ms: int = 60_000) -> Callable[[SubmitRequest], OutcomeMessage]:

@@ -24,9 +24,9 @@ from raytx.orchestrator.core.effects import database_away
 from raytx.wire.ids import partition_of_key
 from raytx.wire.messages import (
     SCHEMA_VERSION,
-    ClientBatch,
+    ClientBundle,
     LookupRequest,
-    OutcomeBatch,
+    OutcomeBundle,
     OutcomeMessage,
     OutcomeStatus,
     SubmitRequest,
@@ -183,14 +183,14 @@ class SmallShard(Shard):
         self.refused = 0
 
     async def call(self, payload: bytes) -> bytes:
-        batch = msgspec.msgpack.decode(payload, type=ClientBatch)
-        taken = batch.submits[: self.room]
-        refused = batch.submits[self.room :]
+        bundle = msgspec.msgpack.decode(payload, type=ClientBundle)
+        taken = bundle.submits[: self.room]
+        refused = bundle.submits[self.room :]
         self.submits += taken
         self.refused += len(refused)
         await asyncio.sleep(0)
         return msgspec.msgpack.encode(
-            OutcomeBatch(
+            OutcomeBundle(
                 SCHEMA_VERSION, [*map(committed, taken), *map(self.answer, refused)], self.full_ms
             )
         )
@@ -414,11 +414,11 @@ class ForgetfulShard:
         self._ready: list[OutcomeMessage] = []
 
     async def call(self, payload: bytes) -> bytes:
-        submits = msgspec.msgpack.decode(payload, type=ClientBatch).submits
+        submits = msgspec.msgpack.decode(payload, type=ClientBundle).submits
         self.keys += [one.key for one in submits]
         outcomes = self._ready
         self._ready = [refused("E_PAUSED", 1)(one) for one in submits]
-        return msgspec.msgpack.encode(OutcomeBatch(SCHEMA_VERSION, outcomes, {}, self.session))
+        return msgspec.msgpack.encode(OutcomeBundle(SCHEMA_VERSION, outcomes, {}, self.session))
 
 
 def test_the_submit_that_opens_a_new_session_is_sent_once(talk) -> None:

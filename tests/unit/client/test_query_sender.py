@@ -1,4 +1,4 @@
-"""A client's queries are batched, are retried, and finish within their timeout."""
+"""A client's queries are bundled, are retried, and finish within their timeout."""
 
 # ruff: noqa: F811 - the tests take imported fixtures
 
@@ -33,7 +33,7 @@ async def test_a_query_can_be_awaited(client: Client) -> None:
     assert answers == [{"of": f"q{number}"} for number in range(9)]
 
 
-def test_pending_queries_are_sent_in_one_batch(client: Client, payment: Payment) -> None:
+def test_pending_queries_are_sent_in_one_bundle(client: Client, payment: Payment) -> None:
     payment.open.clear()
     handles = [client.query("payment", "balance", {"number": number}) for number in range(400)]
     client._connection.queries._loop.call_soon_threadsafe(payment.open.set)

@@ -10,7 +10,7 @@ import pytest
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.client.query_sender import QUERY_S_DEFAULT, QuerySender, SnapshotQuery, SnapshotReader
 from raytx.errors import ErrorCode, IndefiniteError
-from raytx.wire.messages import SCHEMA_VERSION, Position, QueryBatch, QueryReply, QueryReplyBatch
+from raytx.wire.messages import SCHEMA_VERSION, Position, QueryBundle, QueryReply, QueryReplyBundle
 
 QUERY = SnapshotQuery("till", "total", b"")
 encode = msgspec.msgpack.encode
@@ -24,7 +24,7 @@ class SlowService:
         self._refusals_left = 10
 
     async def call(self, payload: bytes) -> bytes:
-        (query,) = msgspec.msgpack.decode(payload, type=QueryBatch).queries
+        (query,) = msgspec.msgpack.decode(payload, type=QueryBundle).queries
         reply = QueryReply(query.number, encode(7))
         if self._refusals_left:
             self._refusals_left -= 1
@@ -32,7 +32,7 @@ class SlowService:
             reply = QueryReply(
                 query.number, code=ErrorCode.NOT_READY, is_migrating=self._is_migrating
             )
-        return encode(QueryReplyBatch(SCHEMA_VERSION, [reply]))
+        return encode(QueryReplyBundle(SCHEMA_VERSION, [reply]))
 
 
 class Log:

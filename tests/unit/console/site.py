@@ -123,9 +123,9 @@ def write_log(
         BEGAN_MS,
     )
     # The child of a subflow can begin only once its parent is stored.
-    batches = groupby(records, lambda record: getattr(record, "called_by", None))
-    for number, (_, batch) in enumerate(batches, 1):
-        entries = [EpochRecord(1, record) for record in batch]
+    groups = groupby(records, lambda record: getattr(record, "called_by", None))
+    for number, (_, group) in enumerate(groups, 1):
+        entries = [EpochRecord(1, record) for record in group]
         store.append(
             [
                 AppendRequest(

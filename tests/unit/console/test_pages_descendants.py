@@ -86,7 +86,7 @@ def test_a_short_list_has_each_kind_that_needs_attention(family, tmp_path, monke
     assert all("2 of 5" in text and "generation 2" in text for text in (page, printed))
 
 
-@pytest.mark.parametrize(("limit", "value"), [("BATCHES_MAX", 2), ("FOUND_MAX", 3)])
+@pytest.mark.parametrize(("limit", "value"), [("CHUNKS_MAX", 2), ("FOUND_MAX", 3)])
 def test_a_search_that_stops_early_says_where_to_continue(
     family, tmp_path, monkeypatch, limit, value
 ):

@@ -5,7 +5,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raytx.errors import IndefiniteError
-from raytx.rpc.batching import DEFER_S, BatchingServer, Channel
+from raytx.rpc.bundling import DEFER_S, BundlingServer, Channel
 from raytx.rpc.shortcuts import ShortcutClient
 from unit.waiting import async_until, in_virtual_time
 
@@ -45,7 +45,7 @@ class LocalServer:
     """Serves as both the port and the shortcut, and records the way that each job has taken."""
 
     def __init__(self):
-        self.server = BatchingServer()
+        self.server = BundlingServer()
         self.ways = []
         self.ended = asyncio.Event()
 
@@ -78,7 +78,7 @@ class LocalServer:
     def restart(self):
         self.ended.set()
         self.ended = asyncio.Event()
-        self.server = BatchingServer()
+        self.server = BundlingServer()
 
 
 async def in_session():

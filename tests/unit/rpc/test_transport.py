@@ -14,11 +14,11 @@ from raytx.errors import ErrorCode, IndefiniteError
 from raytx.rpc.ray_calls import RayPort
 from raytx.rpc.transport import RemoteOwners
 from raytx.wire.ids import make_id, partition_of
-from raytx.wire.messages import Command, CommandBatch, Inquiry, Kind
+from raytx.wire.messages import Command, CommandBundle, Inquiry, Kind
 from unit.waiting import WAIT_S
 
 SILENT = IndefiniteError(ErrorCode.UNREACHABLE, "it did not answer")
-NOTHING = CommandBatch(schema=1, sender="", incarnation="", commands=[])
+NOTHING = CommandBundle(schema=1, sender="", incarnation="", commands=[])
 
 
 def inquiry(partition):
@@ -55,7 +55,7 @@ class Deployment:
             for one in asked
         ]
         return msgspec.msgpack.encode(
-            CommandBatch(schema=1, sender="", incarnation="", commands=commits)
+            CommandBundle(schema=1, sender="", incarnation="", commands=commits)
         )
 
 
@@ -190,7 +190,7 @@ async def test_wounds_follow_a_partition_to_its_new_owner() -> None:
             answer = (
                 owner
                 if self.method == "owner"
-                else CommandBatch(schema=1, sender="", incarnation="", commands=[])
+                else CommandBundle(schema=1, sender="", incarnation="", commands=[])
             )
             return msgspec.msgpack.encode(answer)
 
@@ -217,7 +217,7 @@ async def test_wounds_reach_a_new_owner_that_has_sent_no_command_yet(old_shard) 
             if old_shard == "is gone":
                 raise SILENT
             return msgspec.msgpack.encode(
-                CommandBatch(schema=1, sender="", incarnation="", commands=[], is_misdirected=True)
+                CommandBundle(schema=1, sender="", incarnation="", commands=[], is_misdirected=True)
             )
 
     owners = RemoteOwners(Port)

@@ -1,7 +1,7 @@
 """An actor's recurring work leaves no reference cycles behind.
 
 Only the garbage collector frees cycles, and serving processes rarely run it
-(`raytx/runtime/actor.py`). Until then, whole batches with all their rows would stay in
+(`raytx/runtime/actor.py`). Until then, whole rounds with all their rows would stay in
 memory.
 """
 
@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.providers.async_calls import CallThread
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -23,7 +23,7 @@ from raytx.actors.shop import payment
 from raytx.definitions.definition import encode_plain
 from raytx.definitions.settings import Settings
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
-from raytx.rpc.batching import BatchingClient, BatchingServer, Channel
+from raytx.rpc.bundling import BundlingClient, BundlingServer, Channel
 from raytx.storage.sqlite.schema import create_log, create_store
 from raytx.storage.sqlite.tables import SqliteServiceTables
 from raytx.wire.ids import make_id
@@ -107,10 +107,10 @@ async def test_an_append_leaves_no_reference_cycle(tmp_path: Path) -> None:
     log._readers.shutdown()
 
 
-async def test_a_service_batch_leaves_no_reference_cycle(tmp_path: Path) -> None:
+async def test_a_service_round_leaves_no_reference_cycle(tmp_path: Path) -> None:
     create_store(tmp_path / "payment.sqlite", "payment")
     store = Store(SqliteServiceTables(tmp_path / "payment.sqlite", "payment", "run"))
-    runner = BatchRunner("payment", payment.Payment().bound, store)
+    runner = RoundRunner("payment", payment.Payment().bound, store)
     request = encode_plain({"lines": [{"account": "ann", "amount_minor": 5}]})
 
     async def once(number: int) -> None:
@@ -141,7 +141,7 @@ async def test_a_failed_external_call_leaves_no_reference_cycle() -> None:
 
 
 async def test_an_exchange_leaves_no_reference_cycle() -> None:
-    responder: BatchingServer[int] = BatchingServer()
+    responder: BundlingServer[int] = BundlingServer()
     received: list[int] = []
 
     class Port:
@@ -164,7 +164,7 @@ async def test_an_exchange_leaves_no_reference_cycle() -> None:
             return 0
 
     responder.open("me")
-    caller = BatchingClient(Port(), Numbers())
+    caller = BundlingClient(Port(), Numbers())
 
     async def once(number: int) -> None:
         caller.send([number])

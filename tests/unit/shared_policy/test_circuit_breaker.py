@@ -78,7 +78,7 @@ def test_a_slow_service_that_answers_does_not_open_the_breaker(word: str) -> Non
     assert not watched.changes
 
 
-def test_the_breaker_opens_when_nearly_all_answers_in_several_batches_are_errors() -> None:
+def test_the_breaker_opens_when_nearly_all_answers_in_several_bundles_are_errors() -> None:
     watched = Watched()
     watched.errors(transactions=100, until_ms=WINDOW_MS_MIN - 100)
     assert not watched.is_open

@@ -119,7 +119,7 @@ def ended(number: int) -> Row:
 
 
 def put(store: Store, rows: list[Row], values: dict[str, bytes | None] | None = None) -> None:
-    """Run a batch of messages."""
+    """Run a round of messages."""
     store.begin()
     store.retain(Retention())
     by_key = {(row.transaction, row.step): row for row in rows}

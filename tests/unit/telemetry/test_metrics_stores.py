@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 
 from conformance.flow_log import flow_begun, step, wait
-from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.metrics import ServiceMeter
+from raytx.actors.runtime.rounds.in_doubt import InDoubtTracker
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.definitions.settings import Settings
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
@@ -105,7 +105,7 @@ async def test_the_log_reports_its_stored_records_and_parked_transactions(tmp_pa
     log._readers.shutdown()
 
 
-def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path) -> None:
+def test_a_service_reports_its_answers_rounds_and_rows_in_doubt(tmp_path: Path) -> None:
     path = tmp_path / "payment.sqlite"
     create_store(path, "payment")
     doubts = InDoubtTracker(1_000)

@@ -1,4 +1,4 @@
-"""Computing the partitions of a whole batch gives the same result as doing so id by id."""
+"""Computing the partitions of a whole bundle gives the same result as doing so id by id."""
 
 import pytest
 

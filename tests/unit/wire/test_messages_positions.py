@@ -4,12 +4,12 @@ import msgspec
 import pytest
 
 from raytx.wire.log_messages import TakeReply
-from raytx.wire.messages import ClientBatch, OutcomeMessage, SubmitRequest
+from raytx.wire.messages import ClientBundle, OutcomeMessage, SubmitRequest
 from raytx.wire.records import StoredTransaction
 
 # The number of each message's fields in release 0.11.0, and the last of them.
 RELEASED = [
-    (ClientBatch, 8, "knows_waiting"),
+    (ClientBundle, 8, "knows_waiting"),
     (OutcomeMessage, 21, "reason_code"),
     (StoredTransaction, 19, "may_lack_event"),
     (SubmitRequest, 12, "first_sent_ms"),

@@ -17,7 +17,7 @@ from raytx.storage.app_sql import TransactionMisusedError
 SERVICE: Final = Lender(
     app_line, TransactionMisusedError, 'use a DatabaseService with transaction_isolation = "{}"'
 )
-# A step of a `SqlService` commits with its batch, and `AppTransaction` guards its session.
+# A step of a `SqlService` commits with its round, and `AppTransaction` guards its session.
 SQL_SERVICE: Final = replace(
     SERVICE,
     rerun_states=(),

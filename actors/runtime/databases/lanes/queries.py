@@ -19,7 +19,7 @@ from raytx.actors.runtime.queries.query_server import (
 from raytx.app_code.cpu_limit import WAIT_S_MAX, thread_limit
 from raytx.app_code.user_code import location_of
 from raytx.errors import ErrorCode
-from raytx.rpc.batching import BATCH_BYTES_MAX
+from raytx.rpc.bundling import BUNDLE_BYTES_MAX
 from raytx.wire.messages import QueryReply, QueryRequest
 
 
@@ -42,7 +42,7 @@ class QueryPool:
         async def work() -> None:
             nonlocal size
             for at, query in pending:
-                if size >= BATCH_BYTES_MAX:
+                if size >= BUNDLE_BYTES_MAX:
                     return
                 running = self._threads.submit(copy_context().run, self._reply, query)
                 replies[at] = await asyncio.wrap_future(running)

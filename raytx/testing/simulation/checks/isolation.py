@@ -9,7 +9,7 @@ from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.handler_state.state import BatchState, QueryState, encode_value
+from raytx.actors.runtime.handler_state.state import QueryState, RoundState, encode_value
 from raytx.application.app import App
 from raytx.application.participant import LedgerReader, LedgerRow
 from raytx.checkers import list_append
@@ -122,7 +122,7 @@ def _answers(app: App, states: States) -> Iterator[QueryAnswer]:
     for name, query in queries_for_snapshots(app):
         if name in states:
             encoded = {key: encode_value(key, value) for key, value in states[name].items()}
-            layer = BatchState(lambda _: None, tuple).layered(dict(encoded), [])
+            layer = RoundState(lambda _: None, tuple).layered(dict(encoded), [])
             with suppress(DefiniteError):
                 answer = query.reply(QueryState(layer.value, layer.keys, layer.scan), NO_ARGUMENTS)
                 yield QueryAnswer(name, query.name, {}, decode_plain(answer))

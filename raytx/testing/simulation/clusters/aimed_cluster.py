@@ -28,7 +28,7 @@ from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Workload
 from raytx.wire.erasure import EraseRequest
 from raytx.wire.log_messages import AppendRequest, RedoReply, TakeReply
-from raytx.wire.messages import Command, CommandBatch, Position, ReplyBatch, Wire
+from raytx.wire.messages import Command, CommandBundle, Position, ReplyBundle, Wire
 from raytx.wire.records import Decided
 from raytx.wire.step_names import BUILT_IN
 
@@ -296,7 +296,7 @@ def content_of(message: NetworkMessage) -> Any:
 
 
 def kinds_of(message: NetworkMessage) -> list[str]:
-    """Return each kind of command, reply or record in a batch, or else the message's name."""
+    """Return each kind of command, reply or record in a bundle, or else the message's name."""
     if message.method in _IDLE:
         return []
     name = name_of(message)
@@ -323,9 +323,9 @@ def work_in(content: object) -> list[str]:
 
 
 def _kinds_in(content: object) -> Iterator[str]:
-    if isinstance(content, CommandBatch):
+    if isinstance(content, CommandBundle):
         yield from map(_kind_of_command, content.commands)
-    elif isinstance(content, ReplyBatch):
+    elif isinstance(content, ReplyBundle):
         yield from (f"{reply.status.name} to {reply.kind.name}" for reply in content.replies)
     elif isinstance(content, AppendRequest):
         for record in (record.record for record in content.records):

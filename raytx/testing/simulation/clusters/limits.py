@@ -7,11 +7,11 @@ from contextlib import contextmanager
 from math import inf
 from types import ModuleType
 
-from raytx.actors.runtime.batches import in_doubt, unsynced
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.locking import claims
 from raytx.actors.runtime.migrations import migrator
 from raytx.actors.runtime.queries import query_server, views
+from raytx.actors.runtime.rounds import in_doubt, unsynced
 from raytx.actors.runtime.steps import locks
 from raytx.actors.runtime.stored_state import store
 from raytx.orchestrator.core import coordinator
@@ -35,7 +35,7 @@ from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.transaction_log import actor as log_actor
 from raytx.orchestrator.transaction_log import commits, erasures, watermark
 from raytx.orchestrator.transaction_log import store as log_store
-from raytx.rpc import batching
+from raytx.rpc import bundling
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.seeded_random import SeededRandom
 
@@ -46,11 +46,11 @@ _USUAL_LIMITS = ((query_server, "SLICE_S", inf),)
 # of transactions. A row has the limit's fixed name, its module, its constant and its value. Random
 # draws depend on the fixed name, so keep it when a constant moves, or schedules will change.
 _SMALL_LIMITS = (
-    ("batching.BATCH_MAX", batching, "BATCH_MAX", 2),
-    ("log_append.BATCH_MAX", log_append, "BATCH_MAX", 2),
-    ("log_load.BATCH_MAX", log_load, "BATCH_MAX", 1),
-    ("recovery.BATCH_MAX", recovery, "BATCH_MAX", 1),
-    ("wake_quota.BATCH_MAX", wake_quota, "BATCH_MAX", 1),
+    ("batching.BATCH_MAX", bundling, "BUNDLE_MAX", 2),
+    ("log_append.BATCH_MAX", log_append, "BUNDLE_MAX", 2),
+    ("log_load.BATCH_MAX", log_load, "GROUP_MAX", 1),
+    ("recovery.BATCH_MAX", recovery, "CHUNK_MAX", 1),
+    ("wake_quota.BATCH_MAX", wake_quota, "CHUNK_MAX", 1),
     ("resident_flows.STAGES_MIN", resident_flows, "STAGES_MIN", 0),
     ("resident_flows.FLOWS_MAX", resident_flows, "FLOWS_MAX", 2),
     ("store.REPLY_BYTES_MAX", log_store, "REPLY_BYTES_MAX", 1),
@@ -69,7 +69,7 @@ _SMALL_LIMITS = (
 )
 # These shrink only at random, because each also hides the code that runs below its usual value.
 _OTHER_LIMITS = (
-    ("batching.PEER_IDLE_S", batching, "PEER_IDLE_S", 15),
+    ("batching.PEER_IDLE_S", bundling, "PEER_IDLE_S", 15),
     ("log_append.DELAY_S", log_append, "DELAY_S", 0.002),
     ("actor.BEGUN_FIRST_MS", shard_actor, "BEGUN_FIRST_MS", 100),
     ("coordinator.REUSED_KEY_MS", coordinator, "REUSED_KEY_MS", 10),

@@ -12,7 +12,7 @@ from raytx.testing.simulation.databases.real_jobs import Job, RealJobs
 from raytx.testing.simulation.databases.rival_examples import rival_crowds
 from raytx.testing.simulation.sweeps.fault_order import NamedTrial
 from raytx.testing.simulation.sweeps.faultless_runs import FaultlessRuns, run_without_faults
-from raytx.testing.simulation.sweeps.sampled_sweep import SampledSweep, TrialBatch, run_trials
+from raytx.testing.simulation.sweeps.sampled_sweep import SampledSweep, TrialChunk, run_trials
 from raytx.testing.simulation.workload import Workload
 
 
@@ -43,18 +43,18 @@ class RealSweeps:
             sampled.begin_with(runs, self.jobs.real().workload_of(flow), pairs_max)
             yield flow, sampled
 
-    def _run_trials(self, flow: str, trials: list[NamedTrial]) -> TrialBatch:
-        batch = TrialBatch()
+    def _run_trials(self, flow: str, trials: list[NamedTrial]) -> TrialChunk:
+        chunk = TrialChunk()
         jobs = self.jobs.submit((flow, partial(_run_trial, trial)) for trial in trials)
         for one in self.jobs.results(jobs, lambda one: one.failed is not None):
-            batch.results += one.results
-            batch.failed = one.failed
-        return batch
+            chunk.results += one.results
+            chunk.failed = one.failed
+        return chunk
 
 
 def _run_without_faults(workload: Workload, real: RealDatabases) -> FaultlessRuns:
     return run_without_faults(workload, real.initial, partial(rival_crowds, workload, real))
 
 
-def _run_trial(trial: NamedTrial, workload: Workload, real: RealDatabases) -> TrialBatch:
+def _run_trial(trial: NamedTrial, workload: Workload, real: RealDatabases) -> TrialChunk:
     return run_trials(workload, real.initial, [trial])

@@ -47,7 +47,7 @@ class NetworkMessage(msgspec.Struct):
     Attributes:
         target: either a specific process, or a role's name. A message for a role goes to the
             process that has the role when the message arrives.
-        method: the message's name in traces and scenarios. An empty batch is called "poll" or
+        method: the message's name in traces and scenarios. An empty bundle is called "poll" or
             "nothing".
         body: the payload, or the error that the method raised.
         receive: takes the body if the message uses a shortcut, which loses nothing.

@@ -186,7 +186,7 @@ def empty_journals(app: App) -> InitialState:
 
 
 class JournalStores(Stores):
-    """Stores in in-memory journals, whose batches can be written, synced or lost."""
+    """Stores in in-memory journals, whose entries can be written, synced or lost."""
 
     def __init__(self, entries: Mapping[str, Sequence[Any]], world: StoreHost) -> None:
         super().__init__(world)

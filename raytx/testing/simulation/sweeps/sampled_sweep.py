@@ -1,4 +1,4 @@
-"""The crash sweep of `raytx test`, which runs in batches beside the random schedules.
+"""The crash sweep of `raytx test`, which runs in chunks beside the random schedules.
 
 It has the runs of `sweep`, faults of providers and database connections, and runs with several
 orders. They come in a fixed order, in which a run's number identifies it in a replay command.
@@ -59,7 +59,7 @@ _PARKED_REDRIVE = (
 
 
 @dataclass(slots=True)
-class TrialBatch:
+class TrialChunk:
     """The results of a few trials, each after the name of its kind."""
 
     results: list[tuple[str, TrialResult]] = field(default_factory=list)
@@ -68,28 +68,28 @@ class TrialBatch:
     failed: Trial | None = None
 
 
-def run_trials(workload: Workload, books: InitialState, trials: Iterable[NamedTrial]) -> TrialBatch:
+def run_trials(workload: Workload, books: InitialState, trials: Iterable[NamedTrial]) -> TrialChunk:
     """Run trials until one of them fails or the time is up."""
-    batch = TrialBatch()
+    chunk = TrialChunk()
     for kind, trial in trials:
         if not left_s():
             break
         result = run_trial(workload, books, trial)
         checkpoint()
         if result.violation:
-            batch.failed = trial
+            chunk.failed = trial
             result = shortest(workload.flow.name, result, partial(run_trial, workload, books))
-        batch.results.append((kind, result if result.violation else replace(result, trace=[])))
+        chunk.results.append((kind, result if result.violation else replace(result, trace=[])))
         if result.violation:
             break
-    return batch
+    return chunk
 
 
 class SampledSweep:
     """The sweep of one flow, in the form that `run_searches` needs.
 
     Args:
-        run: runs a batch of trials. Unless `is_local`, it must be picklable, for the workers.
+        run: runs a chunk of trials. Unless `is_local`, it must be picklable, for the workers.
         is_local: whether the runs are on real databases, and so `run` must stay in this process.
         width: how many trials `run` does at once.
 
@@ -109,7 +109,7 @@ class SampledSweep:
 
     def __init__(
         self,
-        run: Callable[[list[NamedTrial]], TrialBatch],
+        run: Callable[[list[NamedTrial]], TrialChunk],
         *,
         is_local: bool = False,
         width: int = 1,
@@ -215,12 +215,12 @@ class SampledSweep:
         self._numbers.update((trial, number) for number, (_, trial) in trials)
         return [named for _, named in trials]
 
-    def add(self, batch: TrialBatch) -> None:
-        self.tracebacks.update(batch.tracebacks)
+    def add(self, chunk: TrialChunk) -> None:
+        self.tracebacks.update(chunk.tracebacks)
         if self.report.violation:
             return
-        for kind, result in batch.results:
-            trial = batch.failed if result.violation and batch.failed else result.trial
+        for kind, result in chunk.results:
+            trial = chunk.failed if result.violation and chunk.failed else result.trial
             number = self._numbers.pop(trial, 0)
             self.first_round.discard(trial)
             self._done.add(trial)

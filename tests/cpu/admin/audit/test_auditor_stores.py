@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.stored_state.store import Store, value_crc
 from raytx.actors.shop.saga import app
@@ -197,7 +197,7 @@ def test_a_service_restored_from_an_older_copy_is_found(
     shop.stores["payment"].close()
     shutil.copy(path, tmp_path / "older.sqlite")
     shop.stores["payment"] = Store(SqliteServiceTables(path, "payment", "run"))
-    shop.runners["payment"] = BatchRunner(
+    shop.runners["payment"] = RoundRunner(
         "payment", app.by_service["payment"].bound, shop.stores["payment"]
     )  # type: ignore[attr-defined]
     assert shop.submit("k-8", "place_order", order(8)) is not None

@@ -362,17 +362,17 @@ def test_the_audit_finds_each_kind_of_broken_link() -> None:
     assert "has another key" in problems(parent, replace(child, begun=replace(child.begun, key="")))
 
 
-def test_the_audit_loads_linked_transactions_in_batches() -> None:
+def test_the_audit_loads_linked_transactions_in_chunks() -> None:
     with driven(booker) as cluster:
         cluster.submit("parent", ADA, "parent")
         cluster.check()
         parent = cluster.stored("parent")
         child = cluster.stored("child")
-    batches = []
-    linked = LinkedTransactions(lambda ids: batches.append(ids) or [child], [parent, child])
+    chunks = []
+    linked = LinkedTransactions(lambda ids: chunks.append(ids) or [child], [parent, child])
     assert linked.find(child.begun.transaction) is child
     assert linked.find(parent.begun.transaction) is None
-    assert len(batches) == 1
+    assert len(chunks) == 1
 
 
 def test_the_simulator_finds_repeated_and_early_starts() -> None:

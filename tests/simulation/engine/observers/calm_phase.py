@@ -18,7 +18,7 @@ from raytx.testing.simulation.decoders import APPEND, COMMANDS, OUTCOMES, REPLIE
 from raytx.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
 from raytx.wire.records import Decided, Ended, Parked, Record, Staged
 
-# The longest silence allowed. It exceeds any batching delay.
+# The longest silence allowed. It exceeds any bundling delay.
 SILENCE_MS_MAX = 100
 # Each result that is not ready when its call is answered may cost one extra poll.
 POLLS_PER_MESSAGE_MAX = 2
@@ -122,8 +122,8 @@ class CalmPhase:
             check(body)
 
     def _requests(self, body: bytes) -> None:
-        batch = REQUESTS.decode(body)
-        requests: list[Any] = [*batch.submits, *batch.cancels, *batch.lookups, *batch.signals]
+        bundle = REQUESTS.decode(body)
+        requests: list[Any] = [*bundle.submits, *bundle.cancels, *bundle.lookups, *bundle.signals]
         for request in requests:
             self._once(("request", request.number))
             if request.key in self._keys:

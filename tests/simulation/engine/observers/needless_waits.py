@@ -52,7 +52,7 @@ class _Running:
 
 
 class WaitCheck:
-    """Follows the batches of one serializable service.
+    """Follows the rounds of one serializable service.
 
     Args:
         footprints: by transaction. They outlive the service's process, as its stored votes do.
@@ -66,7 +66,7 @@ class WaitCheck:
         self._footprints = footprints
         self._running = {txn: _Running(execution) for txn, execution in voted.items()}
         self._waiting: dict[str, None] = {}
-        # Whether the current batch may have made a transaction leave.
+        # Whether the current round may have made a transaction leave.
         self._may_have_freed = False
         for txn in (*voted, *holders):
             footprints.setdefault(txn, Footprint(is_unbounded=True))
@@ -118,7 +118,7 @@ class WaitCheck:
     def needless(
         self, committed: Committed, held: HeldAmounts
     ) -> Iterator[tuple[str, NeedlessWait]]:
-        """End a batch, and yield each transaction that it has left waiting without a reason."""
+        """End a round, and yield each transaction that it has left waiting without a reason."""
         for running in self._running.values():
             running.may_be_overdue |= self._may_have_freed
         self._may_have_freed = False

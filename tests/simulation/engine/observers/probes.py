@@ -22,12 +22,12 @@ from raytx.wire.messages import (
     ALL_EXECUTIONS,
     Caution,
     Command,
-    CommandBatch,
+    CommandBundle,
     Inquiry,
     Kind,
     Position,
     Reply,
-    ReplyBatch,
+    ReplyBundle,
     Status,
     SubflowCall,
     epoch_of_execution,
@@ -90,11 +90,11 @@ class Probes:
     def _message(self, receiver: SimulatedProcess, message: NetworkMessage) -> _Tests:
         content = content_of(message)
         sender = message.source
-        if isinstance(content, CommandBatch):
+        if isinstance(content, CommandBundle):
             commands = content.commands if receiver.serving else ()
             for command in commands:
                 yield from self._command(receiver, sender, command)
-        elif isinstance(content, ReplyBatch):
+        elif isinstance(content, ReplyBundle):
             for reply in content.replies:
                 self._count_work(sender.role, reply)
                 yield from _reply(reply)

@@ -15,7 +15,7 @@ from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.wire.ids import began_ms_of
-from raytx.wire.messages import ALL_EXECUTIONS, Command, CommandBatch, Kind, Reply, Status
+from raytx.wire.messages import ALL_EXECUTIONS, Command, CommandBundle, Kind, Reply, Status
 from raytx.wire.records import Decided, Decision, FlowRecords, StoredTransaction
 from raytx.wire.step_names import TURNS, StepKind
 from simulation.engine.processes.step_checks import StepChecks
@@ -52,10 +52,10 @@ class CheckedService(SimulatedService):
     def watched(self, state: State, transaction: str) -> State:
         return self.step_checks.watched(state, transaction)
 
-    def commanded(self, batch: CommandBatch) -> None:
-        super().commanded(batch)
-        self.cluster.coverage.commanded(batch.commands)
-        for command in batch.commands:
+    def commanded(self, bundle: CommandBundle) -> None:
+        super().commanded(bundle)
+        self.cluster.coverage.commanded(bundle.commands)
+        for command in bundle.commands:
             key = (command.transaction, command.step)
             if command.kind is Kind.ROLLBACK and key in self._external_calls.values():
                 self.cluster.coverage.fire("rollback_during_external_call")
@@ -130,8 +130,8 @@ class CheckedService(SimulatedService):
         self.loop.call_soon(self.cluster.violation, guarantee, f"{self.role} {text}")
 
     def dying(self, when: str) -> None:
-        batch = self.actor._batch if self.actor and self.has_ledger else ()
-        self.cluster.coverage.service_dying([work.command for work in batch], when)
+        this_round = self.actor._round if self.actor and self.has_ledger else ()
+        self.cluster.coverage.service_dying([work.command for work in this_round], when)
 
     def _check_decided(self, command: Command) -> None:
         if command.kind is Kind.PREPARE:

@@ -16,14 +16,14 @@ from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.world import World
 from raytx.wire.ids import partition_of
-from raytx.wire.messages import Command, CommandBatch, Inquiry, Kind, Reply, Status
+from raytx.wire.messages import Command, CommandBundle, Inquiry, Kind, Reply, Status
 from raytx.wire.records import Staged
 from simulation.engine.processes.service_messages import is_abandoned
 
 # How long a service waits for the answers to its inquiries about prepared steps.
 INQUIRE_MS_MAX = 2_000
 # The longest time that a sender may go without a reply. The limit applies separately to each slow
-# stage: the previous batch, the command's own batch, an external call, and the following batch.
+# stage: the previous round, the command's own round, an external call, and the following round.
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
 # The number of inquiries allowed about a sleeping flow. One inquiry is normally enough, but several
@@ -58,11 +58,11 @@ class PromptService(SimulatedService):
         self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)
         super().start_serving()
 
-    def commanded(self, batch: CommandBatch) -> None:
-        super().commanded(batch)
-        peer = f"{batch.sender}/{batch.incarnation}"
-        sender = self._senders.setdefault(peer, _Sender(batch.incarnation, {}))
-        for command in batch.commands:
+    def commanded(self, bundle: CommandBundle) -> None:
+        super().commanded(bundle)
+        peer = f"{bundle.sender}/{bundle.incarnation}"
+        sender = self._senders.setdefault(peer, _Sender(bundle.incarnation, {}))
+        for command in bundle.commands:
             self._arrived(sender, command)
 
     def replied(self, peer: str, reply: Reply) -> None:
@@ -101,9 +101,9 @@ class PromptService(SimulatedService):
             elif asked and (not answer or COMMANDS.decode(answer).is_misdirected):
                 self._doubt_owners(asked)
         if method == "inquire":
-            batch = COMMANDS.decode(answer)
-            commands = batch.commands
-            self._asleep.update(batch.asleep)
+            bundle = COMMANDS.decode(answer)
+            commands = bundle.commands
+            self._asleep.update(bundle.asleep)
             self.cluster.coverage.settled(commands)
             self.loop.call_soon(self._check_lets_sleep, INQUIRIES.decode(payload))
             for command in commands:
@@ -181,8 +181,8 @@ class PromptService(SimulatedService):
             # Do not expect a reply, because the actor rejects the command unless it starts serving
             # soon.
             since_ms = _REPORTED
-        batches_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
-        if self._silent_ms(since_ms) > SILENT_MS_MAX + batches_ms + DELAYS_MS:
+        rounds_ms = 3 * min(self.cluster.options.slow_disk_ms, SILENT_MS_MAX)
+        if self._silent_ms(since_ms) > SILENT_MS_MAX + rounds_ms + DELAYS_MS:
             self.cluster.violation(
                 Guarantee.LIVE, f"{self.role} did not answer {name} until it was sent again"
             )

@@ -133,14 +133,14 @@ class CheckedShard(SimulatedShard):
     def arrived(self, request: NetworkMessage) -> None:
         coverage = self.cluster.coverage
         if request.method == "exchange":
-            batch = REQUESTS.decode(request.body)
-            keys = [submit.key for submit in batch.submits]
+            bundle = REQUESTS.decode(request.body)
+            keys = [submit.key for submit in bundle.submits]
             if not self.serving:
                 coverage.asked_early(keys)
                 return
             if any(partition_of_key(key) not in self.core.epochs for key in keys):
                 coverage.fire("wrong_shard")
-            for cancel in batch.cancels:
+            for cancel in bundle.cancels:
                 txn = self.core._open.by_key.get(cancel.key)
                 if txn is not None and txn.deciding is not None:
                     coverage.fire("cancel_while_deciding")

@@ -15,10 +15,10 @@ from math import inf
 from operator import attrgetter
 from typing import Any
 
-from raytx.actors.runtime.batches.batch import BatchRunner, Runs
-from raytx.actors.runtime.batches.service_batch import ServiceBatch
 from raytx.actors.runtime.handler_state.quantities import TooLittle, with_lock
 from raytx.actors.runtime.handler_state.state import State
+from raytx.actors.runtime.rounds.round_runner import RoundRunner, Runs
+from raytx.actors.runtime.rounds.service_round import ServiceRound
 from raytx.actors.runtime.steps.changes import steps_of
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
@@ -33,9 +33,9 @@ from simulation.engine.observers.footprints import Footprint
 from simulation.engine.observers.needless_waits import WaitCheck
 from simulation.engine.observers.situations import Situation
 
-Handle = Callable[[Work, ServiceBatch, Runs], Reply | None]
+Handle = Callable[[Work, ServiceRound, Runs], Reply | None]
 Items = Iterator[tuple[str, Any]]
-HandleAll = Callable[[list[Work], ServiceBatch, Runs], None]
+HandleAll = Callable[[list[Work], ServiceRound, Runs], None]
 
 
 class StepChecks:
@@ -44,7 +44,7 @@ class StepChecks:
     def __init__(
         self,
         world: World,
-        runner: BatchRunner,
+        runner: RoundRunner,
         report: Callable[[Guarantee, str], None],
         footprints: dict[str, Footprint],
     ) -> None:
@@ -67,35 +67,37 @@ class StepChecks:
         self._is_trusted = thread_limit().seconds == inf
         return self._watched
 
-    def handle(self, handle: Handle, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
+    def handle(
+        self, handle: Handle, work: Work, this_round: ServiceRound, runs: Runs
+    ) -> Reply | None:
         command = work.command
         self._watched = None
-        reply = handle(work, batch, runs)
+        reply = handle(work, this_round, runs)
         if command.kind is Kind.PREPARE:
             self._ran[command.transaction, command.step] = watched = self._watched
             if watched is not None:
-                self._waits.ran(command, watched.takes, watched.adds, batch.state.value)
+                self._waits.ran(command, watched.takes, watched.adds, this_round.state.value)
                 self._check_doubted(command)
-        is_applied = (command.transaction, command.step) in batch.changed
+        is_applied = (command.transaction, command.step) in this_round.changed
         if is_applied and command.kind in (Kind.COMMIT, Kind.PERFORM):
             self._check_stamp(command)
         return reply
 
     def handle_all(
-        self, handle: HandleAll, works: list[Work], batch: ServiceBatch, runs: Runs
+        self, handle: HandleAll, works: list[Work], this_round: ServiceRound, runs: Runs
     ) -> None:
         locks = self._runner.locks
         if locks is None:
-            handle(works, batch, runs)
+            handle(works, this_round, runs)
             return
         if locks is not self._locks:
             self._recover_waits()
         for work in works:
             self._waits.arrived(work.command)
-        handle(works, batch, runs)
+        handle(works, this_round, runs)
         if locks.changed:
-            self._check_chains(locks, batch)
-        self._check_waits(locks, batch)
+            self._check_chains(locks, this_round)
+        self._check_waits(locks, this_round)
         self._note_holds(locks, works)
         self._world.speculation.note_entries(self._service, locks.entries.values())
 
@@ -111,7 +113,7 @@ class StepChecks:
             )
 
     def _recover_waits(self) -> None:
-        """Start from the recovered votes and holds, after a restart or a failed batch."""
+        """Start from the recovered votes and holds, after a restart or a failed round."""
         runner = self._runner
         self._locks = self._runner.locks
         votes = runner.still_open(runner.open_keys(ALL_ROWS)).values() if self._locks else ()
@@ -129,17 +131,17 @@ class StepChecks:
             }
             self._world.seen_holds[txn, holds.executions[txn], service] = amounts
 
-    def _check_waits(self, locks: LockTable, batch: ServiceBatch) -> None:
+    def _check_waits(self, locks: LockTable, this_round: ServiceRound) -> None:
         for outcome in self._runner._outcomes:
             if outcome.reply is not None:
                 self._waits.replied(outcome.work, outcome.reply)
-        for txn, why in self._waits.needless(batch.state.value, locks.holds.changers):
+        for txn, why in self._waits.needless(this_round.state.value, locks.holds.changers):
             self._report(Guarantee.EFFICIENT, f"lets {txn} wait, although {why}")
         for entry in locks.waiters.values():
             if entry.rivals:
                 self._world.reach(Situation.OVERDUE if entry.claimed_uses else Situation.UNDECIDED)
 
-    def _check_chains(self, locks: LockTable, batch: ServiceBatch) -> None:
+    def _check_chains(self, locks: LockTable, this_round: ServiceRound) -> None:
         """Check that two steps that hold conflicting locks are in one chain, and in its order."""
         # Others see only the net effect of an entry's steps, because they commit together.
         writes: dict[Entry, Writes] = {entry: {} for entry in locks.entries.values()}
@@ -153,7 +155,7 @@ class StepChecks:
             # A step that has met a hold keeps only some of its locks.
             if state is None or reader is writer or reader.rows[step].row.code == ErrorCode.HELD:
                 continue
-            for key in state.affected_by(writes[writer], batch):
+            for key in state.affected_by(writes[writer], this_round):
                 if not _is_behind(*sorted((reader, writer), key=attrgetter("order"), reverse=True)):
                     self._report(
                         Guarantee.SERIALIZABLE,
@@ -162,7 +164,7 @@ class StepChecks:
                     )
 
     def _check_stamp(self, command: Command) -> None:
-        """Check that a snapshot positioned before a decision can undo that decision's batch."""
+        """Check that a snapshot positioned before a decision can undo that decision's round."""
         undo = self._runner.undo
         position = self._world.undecided_at.get(command.transaction)
         if undo is not None and undo.is_valid and position is not None and undo.stamp <= position:
@@ -195,12 +197,12 @@ class _WatchedState(State):
         self._written: set[str] = set()
         self._ranges: list[KeyRange] = []
 
-    def affected_by(self, writes: Writes, batch: ServiceBatch) -> Iterator[str]:
+    def affected_by(self, writes: Writes, this_round: ServiceRound) -> Iterator[str]:
         """Yield the written keys that the handler read, or that change a range that it listed."""
         for key, value in writes.items():
             is_listed = covers(self._ranges, key)
             if key in self.reads or (
-                is_listed and (value is None) != (batch.state.value(key) is None)
+                is_listed and (value is None) != (this_round.state.value(key) is None)
             ):
                 yield key
 

@@ -13,21 +13,21 @@ import pytest
 from polling import WAIT_S, async_until
 from raytx.actors.runtime import participant_actor
 from raytx.actors.runtime import service_actor as host_module
-from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.rounds.round_runner import run_round
 from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.application.participant import LedgerRow, ParticipantSpec
 from raytx.definitions.definition import encode_plain
 from raytx.definitions.settings import FaultSettings, make_settings
 from raytx.errors import DefiniteError
-from raytx.rpc.batching import LONG_POLL_S
+from raytx.rpc.bundling import LONG_POLL_S
 from raytx.storage import data_directory
 from raytx.storage import writer_thread as writer_module
 from raytx.storage.data_directory import DataDirectory
 from raytx.storage.engines import place_at
 from raytx.storage.sqlite.tables import SqliteServiceTables
 from raytx.storage.tables import StoreFullError
-from raytx.wire.messages import CommandBatch, ReplyBatch, Status
+from raytx.wire.messages import CommandBundle, ReplyBundle, Status
 from raytx.wire.records import encode
 from unit.actors.runtime.actor_rig import C, OneLoop, P, Purse, R, message, purse, rig_of, txn  # noqa: F401 - a fixture
 
@@ -87,7 +87,7 @@ async def test_many_callers_get_their_own_replies(rig_of):
             for number in numbers
         )
     )
-    assert [batch[0].transaction for batch in replies] == [txn(number) for number in numbers]
+    assert [bundle[0].transaction for bundle in replies] == [txn(number) for number in numbers]
 
 
 async def test_nothing_is_served_before_the_database_is_registered_at_the_log(rig_of):
@@ -128,9 +128,9 @@ async def test_a_missing_database_is_never_recreated(rig_of, tmp_path):
     )
     again = ServiceActor(spec, rig.owner, OneLoop())
     payload = encode(
-        CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=[message(P)])
+        CommandBundle(schema=1, sender="shard-0", incarnation="a", commands=[message(P)])
     )
-    (reply,) = msgspec.msgpack.decode(await again.exchange(payload), type=ReplyBatch).replies
+    (reply,) = msgspec.msgpack.decode(await again.exchange(payload), type=ReplyBundle).replies
     assert reply.code == "E_STORE_REFUSED"
     assert not DataDirectory(tmp_path).service_path("purse").exists()
     await again.close()
@@ -293,13 +293,13 @@ async def test_a_retry_that_races_with_the_answer_makes_no_second_call(rig_of, m
     release = threading.Event()
 
     def slow(runner, store, works, *more):
-        outcomes = run_batch(runner, store, works, *more)
+        outcomes = run_round(runner, store, works, *more)
         if works[0].command.attempt == 2:
             ran.set()
             release.wait(WAIT_S)
         return outcomes
 
-    monkeypatch.setattr(host_module, "run_batch", slow)
+    monkeypatch.setattr(host_module, "run_round", slow)
     first = asyncio.create_task(rig.exchange(message(P, operation="lend"), sender="s0"))
     await async_until(lambda: purse.asked == 1)
     repeat = message(P, operation="lend", attempt=2)
@@ -312,7 +312,7 @@ async def test_a_retry_that_races_with_the_answer_makes_no_second_call(rig_of, m
     assert purse.asked == 1
 
 
-async def test_a_retry_in_the_same_batch_as_the_refusal_makes_no_call(rig_of, monkeypatch):
+async def test_a_retry_in_the_same_round_as_the_refusal_makes_no_call(rig_of, monkeypatch):
     rig = rig_of()
     ran = threading.Event()
     release = threading.Event()
@@ -321,9 +321,9 @@ async def test_a_retry_in_the_same_batch_as_the_refusal_makes_no_call(rig_of, mo
         if works[0].command.operation == "hold":
             ran.set()
             release.wait(WAIT_S)
-        return run_batch(runner, store, works, *more)
+        return run_round(runner, store, works, *more)
 
-    monkeypatch.setattr(host_module, "run_batch", slow)
+    monkeypatch.setattr(host_module, "run_round", slow)
     monkeypatch.setattr(host_module, "SHORT_MAX", 0)
     first = asyncio.create_task(rig.exchange(message(P, operation="lend"), sender="s0"))
     await async_until(lambda: purse.asked == 1)
@@ -352,12 +352,12 @@ async def test_other_steps_do_not_wait_for_a_slow_external_call(rig_of, occurred
     occurred("stuck_process")
 
 
-async def test_a_payload_that_is_not_a_batch_is_refused(rig_of, occurred):
+async def test_a_payload_that_is_not_a_bundle_is_refused(rig_of, occurred):
     rig = rig_of()
     for payload in (
         b"\xc1",
         b"",
-        encode(CommandBatch(schema=99, sender="s", incarnation="a", commands=[])),
+        encode(CommandBundle(schema=99, sender="s", incarnation="a", commands=[])),
     ):
         with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
             await rig.host.exchange(payload)
@@ -392,17 +392,17 @@ async def test_the_sequence_is_registered_again_after_it_changes(rig_of, monkeyp
     assert after == before + 1
 
 
-async def test_small_batches_run_on_the_event_loop_if_writes_are_fast(rig_of, monkeypatch) -> None:
+async def test_small_rounds_run_on_the_event_loop_if_writes_are_fast(rig_of, monkeypatch) -> None:
     monkeypatch.setattr(writer_module, "QUICK_S", 10.0)
     rig = rig_of()
     where = []
-    run = host_module.run_batch
+    run = host_module.run_round
 
     def located(*args):
         where.append(threading.get_ident() == threading.main_thread().ident)
         return run(*args)
 
-    monkeypatch.setattr(host_module, "run_batch", located)
+    monkeypatch.setattr(host_module, "run_round", located)
     # A call that had no answer would be held for longer than this timeout.
     async with asyncio.timeout(LONG_POLL_S / 2):
         for number in range(writer_module.QUICK_JOBS + 5):
@@ -415,11 +415,11 @@ async def test_small_batches_run_on_the_event_loop_if_writes_are_fast(rig_of, mo
 async def test_a_slow_call_is_reported_as_working_and_not_as_in_doubt(rig_of):
     rig = rig_of(in_doubt_after_ms=100)
     payload = encode(
-        CommandBatch(
+        CommandBundle(
             schema=1, sender="shard-0", incarnation="a", commands=[message(P, operation="slow")]
         )
     )
-    (reply,) = msgspec.msgpack.decode(await rig.host.exchange(payload), type=ReplyBatch).replies
+    (reply,) = msgspec.msgpack.decode(await rig.host.exchange(payload), type=ReplyBundle).replies
     assert reply.status == Status.WORKING
     assert reply.calls == 1
     await rig.one(message(P, 2))

@@ -19,7 +19,7 @@ from raytx.application.app_decimals import AppDecimals
 from raytx.definitions.definition import Context as BuilderContext
 from raytx.testing.benches import ServiceBench
 from raytx.values.codec import decode_plain, encode_plain
-from raytx.wire.messages import Command, Kind, QueryBatch, QueryReplyBatch, QueryRequest
+from raytx.wire.messages import Command, Kind, QueryBundle, QueryReplyBundle, QueryRequest
 from raytx.wire.records import encode
 from unit.actors.runtime.actor_rig import rig_of, txn  # noqa: F401 - a fixture
 
@@ -145,15 +145,15 @@ def perform(number, operation, request):
 
 async def test_every_handler_and_query_starts_with_the_modules_context_variables(rig_of, rounding):  # noqa: F811
     path, rounded = rounding
-    # As in an actor, the thread that imports the app is not the one that runs the batches
+    # As in an actor, the thread that imports the app is not the one that runs the rounds
     rig = Context().run(rig_of, app_path=path, process=ServiceProcess)
     results = []
-    # Run enough batches that some run on the event loop and some in the writer's thread.
+    # Run enough rounds that some run on the event loop and some in the writer's thread.
     for number in range(24):
         reply = await rig.one(perform(number, "look" if number % 4 else "call", AMOUNT))
         results.append(reply.result)
-    queries = encode(QueryBatch(1, [QueryRequest(number, "look", AMOUNT) for number in (1, 2)]))
-    answers = msgspec.msgpack.decode(await rig.host.query(queries), type=QueryReplyBatch)
+    queries = encode(QueryBundle(1, [QueryRequest(number, "look", AMOUNT) for number in (1, 2)]))
+    answers = msgspec.msgpack.decode(await rig.host.query(queries), type=QueryReplyBundle)
     results += [reply.answer for reply in answers.replies]
     assert [decode_plain(one) for one in results] == [{"seen": f"{rounded} {rounded} nobody"}] * 26
 

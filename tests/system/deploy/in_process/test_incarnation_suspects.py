@@ -30,6 +30,6 @@ def test_only_a_step_that_has_run_alone_is_quarantined(tmp_path, replicas):
         # In a trial, the guilty step runs first.
         quarantine.marks.set(MarkSlot.CALLS, GUILTY)
         if not quarantine.on_trial():
-            quarantine.marks.set(MarkSlot.BATCHES, HEALTHY)
+            quarantine.marks.set(MarkSlot.ROUNDS, HEALTHY)
     assert quarantine.refusal(GUILTY)
     assert not quarantine.refusal(HEALTHY)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
+from raytx.actors.runtime.rounds.round_runner import RoundRunner, run_round
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -76,10 +76,10 @@ def test_a_service_refuses_new_work_on_a_full_disk_and_resumes_later(disk: Path)
     path = disk / "vault.sqlite"
     create_store(path, "vault")
     store = Store(SqliteServiceTables(path, "vault", "run", reserved_bytes=RESERVED))
-    runner = BatchRunner("vault", Vault().bound, store)
+    runner = RoundRunner("vault", Vault().bound, store)
 
     def run(*works: object, now_ms: int = NOW) -> list[tuple[Status, str]]:
-        outcomes = run_batch(runner, store, works, Retention(), now_ms)  # type: ignore[arg-type]
+        outcomes = run_round(runner, store, works, Retention(), now_ms)  # type: ignore[arg-type]
         return [
             (outcome.reply.status, outcome.reply.code)
             for outcome in outcomes

@@ -20,7 +20,7 @@ from raytx.storage.engines import place_at
 from raytx.storage.sqlite.schema import create_store
 from raytx.wire.ids import make_id
 from raytx.wire.log_messages import RedoReply
-from raytx.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
+from raytx.wire.messages import Command, CommandBundle, Kind, Reply, ReplyBundle, Status
 from raytx.wire.records import encode
 
 P = Kind.PREPARE
@@ -130,7 +130,7 @@ class Owner:
             )
             for i in known
         ]
-        return [CommandBatch(1, "", "", commands, *self.retention)]
+        return [CommandBundle(1, "", "", commands, *self.retention)]
 
 
 class OneLoop(ServiceProcess):
@@ -158,19 +158,19 @@ class ActorRig:
     async def exchange(self, *commands, sender="shard-0", incarnation="a", **more):
         """Collect replies, as a shard does, until every message has a final reply."""
         payload = encode(
-            CommandBatch(
+            CommandBundle(
                 schema=1, sender=sender, incarnation=incarnation, commands=list(commands), **more
             )
         )
         while True:
             replies = msgspec.msgpack.decode(
-                await self.host.exchange(payload), type=ReplyBatch
+                await self.host.exchange(payload), type=ReplyBundle
             ).replies
             answered = [reply for reply in replies if reply.status is not Status.WORKING]
             if answered or not replies:
                 return answered
             payload = encode(
-                CommandBatch(schema=1, sender=sender, incarnation=incarnation, commands=[])
+                CommandBundle(schema=1, sender=sender, incarnation=incarnation, commands=[])
             )
 
     async def one(self, command, **more) -> Reply:

@@ -18,12 +18,12 @@ from raytx.storage.memory.journal import Journal
 from raytx.storage.memory.service_tables import MemoryServiceTables
 from raytx.wire.log_messages import RedoReply
 from raytx.wire.messages import (
-    CommandBatch,
+    CommandBundle,
     Position,
-    QueryBatch,
-    QueryReplyBatch,
+    QueryBundle,
+    QueryReplyBundle,
     QueryRequest,
-    ReplyBatch,
+    ReplyBundle,
 )
 from raytx.wire.records import encode
 from unit.actors.scripted_services import NOW_MS, brief
@@ -96,7 +96,7 @@ class IsolationRig(ServiceProcess):
         commands = [self.decisions[one] for one in asked if one in self.decisions]
         asleep = [one for one in asked if one in self.sleeping]
         return [
-            CommandBatch(
+            CommandBundle(
                 schema=1,
                 sender="",
                 incarnation="",
@@ -109,10 +109,12 @@ class IsolationRig(ServiceProcess):
     async def send(self, *commands, **more):
         answer = await self.actor.exchange(
             encode(
-                CommandBatch(schema=1, sender="s", incarnation="a", commands=list(commands), **more)
+                CommandBundle(
+                    schema=1, sender="s", incarnation="a", commands=list(commands), **more
+                )
             )
         )
-        return list(map(brief, msgspec.msgpack.decode(answer, type=ReplyBatch).replies))
+        return list(map(brief, msgspec.msgpack.decode(answer, type=ReplyBundle).replies))
 
     async def read(self, sequence, *lines, committing=(), history=""):
         """Return the values that a snapshot sees, or its error code."""
@@ -121,8 +123,8 @@ class IsolationRig(ServiceProcess):
 
     async def reply(self, position, *lines):
         queries = [QueryRequest(1, "run", encode_plain({"lines": lines}))]
-        answer = await self.actor.query(encode(QueryBatch(1, queries, position)))
-        return msgspec.msgpack.decode(answer, type=QueryReplyBatch).replies[0]
+        answer = await self.actor.query(encode(QueryBundle(1, queries, position)))
+        return msgspec.msgpack.decode(answer, type=QueryReplyBundle).replies[0]
 
     async def status(self):
         return msgspec.msgpack.decode(await self.actor.status())

@@ -54,9 +54,9 @@ def put(store, rows, values=None, epochs=None, retention=None):
     store.commit(rows, values or {})
 
 
-def purging(store, retention, batches=1):
-    """Run empty batches."""
-    for _ in range(batches):
+def purging(store, retention, rounds=1):
+    """Run empty rounds."""
+    for _ in range(rounds):
         store.begin()
         store.retain(retention)
         store.write({}, {}, {}, {})

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx import App, InvariantViolation
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.service_actor import ServiceActor
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.application.participant import ParticipantSpec
@@ -16,7 +16,7 @@ from raytx.storage.sqlite.schema import create_store
 from raytx.values.codec import decode_plain
 from raytx.wire.ids import began_ms_of, make_id
 from raytx.wire.log_messages import RedoReply, RedoRequest
-from raytx.wire.messages import Command, CommandBatch, Kind
+from raytx.wire.messages import Command, CommandBundle, Kind
 from raytx.wire.records import encode
 from unit.orchestrator.core.chain_bench import ChainBench, Left
 
@@ -61,7 +61,7 @@ async def test_an_outdated_exempt_list_does_not_make_a_service_redo_a_commit_twi
     other = Command(
         make_id(log.watermark_ms + 1, 3, 1, 1), "s", Kind.ROLLBACK, attempt=1, epoch=1, operation=""
     )
-    outdated = CommandBatch(
+    outdated = CommandBundle(
         schema=1, sender="shard-1", incarnation="a", commands=[other], watermark_ms=log.watermark_ms
     )
     spec = ParticipantSpec("left", f"{__name__}:{app_name}", str(tmp_path), "test", "run", settings)
@@ -110,7 +110,7 @@ def test_a_commit_is_redone_once_whatever_retention_the_service_has_heard(before
     assert service.redo() == 1
     service.hear(after_ms)
     assert service.redo() == 1
-    BatchRunner("left", {}, service.store).check_applied(service.reply)
+    RoundRunner("left", {}, service.store).check_applied(service.reply)
 
 
 def test_a_reply_is_not_trusted_if_its_commit_may_have_been_purged_and_exempted_again():

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store, row_of
@@ -53,7 +53,7 @@ def test_the_handler_sees_the_state_as_it_is_after_the_external_call(
     occurred: Callable[..., None],
 ) -> None:
     store = Store(MemoryServiceTables(Journal("seats")))
-    runner = BatchRunner("seats", Seats().bound, store)
+    runner = RoundRunner("seats", Seats().bound, store)
     both = [
         Command(
             make_id(5, 3, 1, n),

@@ -9,9 +9,9 @@ from pydantic import BaseModel
 
 from conformance.engines import MemoryEngine
 from raytx import Abort, Flow, NotYet, Saga, Step, Tx
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.handler_state.state import QueryState, State
 from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -94,7 +94,7 @@ def saga_of(name: str, *services: str, is_parallel: bool = False) -> Saga:
 
 
 class ChainBench:
-    """Delivers messages in batches until nothing is left to do.
+    """Delivers messages in bundles until nothing is left to do.
 
     Attributes:
         holds: returns whether a command is delayed until `release`.
@@ -143,7 +143,7 @@ class ChainBench:
         """Start a service afresh, which loses its carried votes."""
         service = self.services[name]
         store = Store(self._engines[name].open_service())
-        kind = SerializableRunner if service.raytx_kind.locks else BatchRunner
+        kind = SerializableRunner if service.raytx_kind.locks else RoundRunner
         self.runners[name] = kind(name, service.bound, store)
         self.stores[name] = store
         if service.raytx_kind.locks:
@@ -168,7 +168,7 @@ class ChainBench:
         self.run(self.core.act(ReplyTo("operator", 0), request, self.now_ms))
 
     def submit(self, saga: str = "flow", **programs: list[str]) -> None:
-        """Submit programs by key, in one batch."""
+        """Submit programs by key, in one bundle."""
         requests = [
             (
                 ReplyTo(key, 0),
@@ -283,12 +283,12 @@ class ChainBench:
     def store_in_log(self, records: list) -> list:
         stale = {self.ids[key] for key in self.stale}
         self._sequence = self._sequence + 1
-        batch = [
+        group = [
             EpochRecord(self.core.epochs[partition_of(r.transaction)] - (r.transaction in stale), r)
             for r in records
         ]
         request = AppendRequest(
-            schema=1, shard=0, incarnation="first", sequence=self._sequence, records=batch
+            schema=1, shard=0, incarnation="first", sequence=self._sequence, records=group
         )
         (reply,) = self.log.append([request], self.now_ms)
         return reply.results

@@ -40,7 +40,7 @@ def test_the_delay_after_an_overload_grows_with_the_open_transactions() -> None:
 
 def test_recovery_resumes_more_only_when_others_have_ended_or_stalled(monkeypatch) -> None:
     monkeypatch.setattr(recovery, "ACTIVE_MAX", 3)
-    monkeypatch.setattr(recovery, "BATCH_MAX", 2)
+    monkeypatch.setattr(recovery, "CHUNK_MAX", 2)
     queue = RecoveryQueue()
     undecided = SimpleNamespace(decided=None)
     ended = {1}

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
 
-from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.handler_state.state import OperationState, RoundState
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -70,7 +70,7 @@ def test_an_unknown_extension_is_refused() -> None:
 
 
 def test_state_keeps_secrets() -> None:
-    state = OperationState(BatchState(lambda _: None, list))
+    state = OperationState(RoundState(lambda _: None, list))
     state["login"] = {"pin": SecretStr(CANARY)}
     assert state["login"]["pin"].get_secret_value() == CANARY
     state["model"] = LOGIN
@@ -129,7 +129,7 @@ def test_the_text_of_a_validation_error_does_not_contain_the_value(tmp_path: Pat
             operation="open",
             request=encode_plain(LOGIN),
         )
-        (outcome,) = BatchRunner("vault", Vault().bound, store).run(
+        (outcome,) = RoundRunner("vault", Vault().bound, store).run(
             [Work(command, "shard-0")], Retention(), 1_000
         )
         assert outcome.reply is not None

@@ -13,9 +13,9 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.shard.waiting_submits import WaitingSubmits
-from raytx.rpc.batching import BatchingServer
+from raytx.rpc.bundling import BundlingServer
 from raytx.telemetry.tracer import Tracer
-from raytx.wire.messages import ClientBatch, OutcomeBatch
+from raytx.wire.messages import ClientBundle, OutcomeBundle
 from raytx.wire.records import encode
 from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, take
 
@@ -55,11 +55,11 @@ async def test_waiting_replies_are_sent_only_to_clients_that_support_them(
     shard = Shard.__new__(Shard)
     shard._state = "serving"
     shard._core = bench.core
-    shard._clients = BatchingServer()
+    shard._clients = BundlingServer()
     shard._submits = WaitingSubmits(
-        lambda batch: shard._clients.put(batch.client, [bench.answers[bench.submit()]])
+        lambda bundle: shard._clients.put(bundle.client, [bench.answers[bench.submit()]])
     )
-    answer = await shard.exchange(encode(ClientBatch(1, "c", [], knows_waiting=knows_waiting)))
-    (outcome,) = msgspec.msgpack.decode(answer, type=OutcomeBatch).outcomes
+    answer = await shard.exchange(encode(ClientBundle(1, "c", [], knows_waiting=knows_waiting)))
+    (outcome,) = msgspec.msgpack.decode(answer, type=OutcomeBundle).outcomes
     assert outcome.number == 1
     assert outcome.status.name == status

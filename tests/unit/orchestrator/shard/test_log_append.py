@@ -145,7 +145,7 @@ async def test_records_of_a_partition_that_was_dropped_come_back_fenced() -> Non
 
 @in_virtual_time
 async def test_long_inputs_are_appended_a_few_at_a_time(monkeypatch) -> None:
-    monkeypatch.setattr(log_append, "BATCH_BYTES_MAX", 10)
+    monkeypatch.setattr(log_append, "GROUP_BYTES_MAX", 10)
     log = Log()
     told = []
     records = [

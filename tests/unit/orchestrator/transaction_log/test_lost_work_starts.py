@@ -32,9 +32,9 @@ def append_as_new_shard(journal: Journal, epoch: int, *records: Record) -> list[
         ),
         NOW,
     )
-    batch = [EpochRecord(epoch, record) for record in records]
+    group = [EpochRecord(epoch, record) for record in records]
     (reply,) = log.append(
-        [AppendRequest(schema=1, shard=0, incarnation=str(epoch), sequence=1, records=batch)], NOW
+        [AppendRequest(schema=1, shard=0, incarnation=str(epoch), sequence=1, records=group)], NOW
     )
     return statuses(reply.results)
 

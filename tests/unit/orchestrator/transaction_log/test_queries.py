@@ -86,11 +86,11 @@ def write(path: Path, records: list[Record], retention_ms: int = WEEK_MS) -> Non
             NOW,
         )
         for sequence, start in enumerate(range(0, len(records), 7), 1):
-            batch = [EpochRecord(1, record) for record in records[start : start + 7]]
+            group = [EpochRecord(1, record) for record in records[start : start + 7]]
             store.append(
                 [
                     AppendRequest(
-                        schema=1, shard=0, incarnation="first", sequence=sequence, records=batch
+                        schema=1, shard=0, incarnation="first", sequence=sequence, records=group
                     )
                 ],
                 NOW,

@@ -50,7 +50,7 @@ def log(path: Path) -> Iterator[Log]:
     log.store.close()
 
 
-def test_a_whole_transaction_can_be_stored_in_one_batch(log: Log) -> None:
+def test_a_whole_transaction_can_be_stored_in_one_group(log: Log) -> None:
     log.take()
     txn = log.id()
     results = log.append(begun(txn, "k"), decided(txn, COMMIT), Ended(txn, NOW))
@@ -131,7 +131,7 @@ def test_a_key_is_bound_once(log: Log) -> None:
     assert log.store.last_record == 1
 
 
-def test_the_same_key_twice_in_one_batch_is_bound_once(log: Log) -> None:
+def test_the_same_key_twice_in_one_group_is_bound_once(log: Log) -> None:
     log.take()
     first = log.id()
     second = log.id()
@@ -177,7 +177,7 @@ def test_the_first_decision_wins(log: Log) -> None:
     assert log.store.last_record == 3
 
 
-def test_the_first_of_two_decisions_in_one_batch_wins(log: Log) -> None:
+def test_the_first_of_two_decisions_in_one_group_wins(log: Log) -> None:
     log.take()
     txn = log.begin("k")
     results = log.append(decided(txn, ABORT, "E_TIMEOUT"), decided(txn, COMMIT))
@@ -430,7 +430,7 @@ def test_a_services_database_may_not_fall_behind_the_sequence_it_reported(
 def test_memory_is_reloaded_after_a_failed_transaction(log: Log) -> None:
     log.take()
     txn = log.begin("k")
-    # The number is too large for the database, so the write fails in the middle of the batch.
+    # The number is too large for the database, so the write fails in the middle of the group.
     broken = Decided(txn, COMMIT, 2**63)
     with pytest.raises(OverflowError):
         log.append(broken)

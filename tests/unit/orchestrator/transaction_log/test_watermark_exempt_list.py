@@ -9,9 +9,9 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Call, Service, State
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.handlers.quarantine import CrashMarks, MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import Mark
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -62,7 +62,7 @@ class Order:
     def __init__(self, log: Log, store: Store) -> None:
         self.log = log
         self.store = store
-        self.ledger = BatchRunner("mail", Mail().bound, store)
+        self.ledger = RoundRunner("mail", Mail().bound, store)
         log.take()
         self.id = log.begin("order")
         log.append(decided(self.id, COMMIT))
@@ -209,5 +209,5 @@ def test_the_crashes_of_a_deferred_step_lead_to_its_quarantine(order, tmp_path):
     for _ in range(10):
         marks = CrashMarks(tmp_path / "marks", "run")
         quarantine = Quarantine("mail", order.store, "run", marks)
-        marks.set(MarkSlot.BATCHES, mark)
+        marks.set(MarkSlot.ROUNDS, mark)
     assert quarantine.refusal(mark)

@@ -8,7 +8,7 @@ import sqlite3
 import msgspec
 import pytest
 
-from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
+from raytx.actors.runtime.rounds.round_runner import RoundRunner, run_round
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.storage.sqlite.disk_failure import REFILL_EVERY_MS, is_full
@@ -176,7 +176,7 @@ class Service:
 
     def open(self) -> None:
         self.store = open_store(self.disk)
-        self.runner = BatchRunner("vault", Vault().bound, self.store)
+        self.runner = RoundRunner("vault", Vault().bound, self.store)
 
     def run(
         self,
@@ -184,7 +184,7 @@ class Service:
         now_ms: int = NOW,
         retention: Retention = Retention(),  # noqa: B008
     ) -> list[tuple[Status, str]]:
-        outcomes = run_batch(self.runner, self.store, works, retention, now_ms)
+        outcomes = run_round(self.runner, self.store, works, retention, now_ms)
         return [
             (outcome.reply.status, outcome.reply.code)
             for outcome in outcomes
@@ -239,8 +239,8 @@ def test_a_perform_on_a_full_disk_must_be_retried() -> None:
     assert service.run(hold(800, Kind.PERFORM, "tell", 1)) == [(Status.ERROR, "E_DISK_FULL")]
 
 
-def test_epochs_raised_by_the_batch_that_fills_the_disk_are_kept() -> None:
-    """A failed batch's epochs and watermark are written with the batch that replaces it."""
+def test_epochs_raised_by_the_round_that_fills_the_disk_are_kept() -> None:
+    """A failed round's epochs and watermark are written with the round that replaces it."""
     service = Service()
     big = [msgspec.structs.replace(hold(number).command, epoch=9) for number in range(2_000, 4_000)]
     old = hold(0, Kind.COMMIT)
@@ -258,7 +258,7 @@ def test_epochs_raised_by_the_batch_that_fills_the_disk_are_kept() -> None:
     assert service.store.retention == retention
 
 
-def test_a_batch_fails_if_the_services_reserved_space_is_also_used_up() -> None:
+def test_a_round_fails_if_the_services_reserved_space_is_also_used_up() -> None:
     service = Service(held=4_000)
     service.fill()
     service.disk.capacity = service.disk.used

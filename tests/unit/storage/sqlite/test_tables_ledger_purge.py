@@ -8,11 +8,11 @@ from raytx.wire.messages import Kind
 from unit.actors.runtime.store_bench import command, held, path, purging, put, store, txn  # noqa: F401 - fixtures
 
 
-def test_old_rows_that_finish_in_every_batch_do_not_starve_the_purge(store):  # noqa: F811
+def test_old_rows_that_finish_in_every_round_do_not_starve_the_purge(store):  # noqa: F811
     count = 3 * PURGE_ROWS_MAX
     put(store, [held(n) for n in range(1, count + 1)] + [tombstone(command(count + 1), 1)])
     for number in range(1, 5):
-        # Each batch also ends an exemption
+        # Each round also ends an exemption
         retention = Retention(10**6 + number, frozenset({txn(number + 1)}))
         put(store, [finished(held(number), command(number, Kind.COMMIT), 9)], retention=retention)
     assert txn(count + 1) not in purging(store, retention, 0)

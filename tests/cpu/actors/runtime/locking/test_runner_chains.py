@@ -8,8 +8,8 @@ from itertools import count, cycle, islice
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.handlers import invocation
+from raytx.actors.runtime.rounds.round_runner import run_round
 from raytx.actors.runtime.steps.changes import decided_writes
 from raytx.actors.runtime.steps.locks import CHAIN_MAX, SLICE_MS
 from raytx.actors.runtime.steps.work import Work
@@ -75,7 +75,7 @@ def test_shards_take_turns_with_whole_chains() -> None:
     later = SLICE_MS + 1
     senders = {1: "b", 2: "a", 3: "b", 4: "a", later: "a"}
     works = [Work(chained(number, "add a 1"), shard) for number, shard in senders.items()]
-    outcomes = run_batch(rig.runner, rig.store, works, rig.retention, NOW_MS)
+    outcomes = run_round(rig.runner, rig.store, works, rig.retention, NOW_MS)
     granted = {brief(one.reply)[0] for one in outcomes if one.reply.status is Status.YES}
     assert granted == {2, 4}
     assert rig.send(commit(2), commit(4))[2:] == [(1, "yes"), (3, "yes")]
@@ -197,15 +197,15 @@ def test_a_strict_step_that_waited_may_rest_on_another_services_vote(is_speculat
     assert (2, expected) in rig.send(commit(1))
 
 
-@pytest.mark.parametrize("is_one_batch", [False, True])
-def test_an_error_on_a_value_that_an_earlier_step_derived_is_doubted(is_one_batch) -> None:
+@pytest.mark.parametrize("is_one_round", [False, True])
+def test_an_error_on_a_value_that_an_earlier_step_derived_is_doubted(is_one_round) -> None:
     rig = rig_with("put a 0")
     rig.send(chained(1, "put a 5"))
     first = chained(2, "add a 1")
     second = chained(2, "add a x", step="t", position=1)
-    if not is_one_batch:
+    if not is_one_round:
         rig.send(first)
-    replies = rig.replies(first, second) if is_one_batch else rig.replies(second)
+    replies = rig.replies(first, second) if is_one_round else rig.replies(second)
     assert [one.status for one in replies if one.step == "t"] == [Status.DOUBTED]
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.core.recovery.recovery import ACTIVE_MAX, ACTIVE_MS, BATCH_MAX, INTERVAL_MS
+from raytx.orchestrator.core.recovery.recovery import ACTIVE_MAX, ACTIVE_MS, CHUNK_MAX, INTERVAL_MS
 from raytx.wire.records import Decision
 from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SERVICES, RecoveryBench, stored
 
 
 @pytest.mark.slow
-def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end(occurred) -> None:
+def test_a_hundred_thousand_open_transactions_are_resumed_in_chunks_and_all_end(occurred) -> None:
     world = RecoveryBench()
     commit = Decision.COMMIT
     abort = Decision.ABORT
@@ -22,10 +22,10 @@ def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end
     world.run(NOW_MS + 60_000)
     assert len(world.ended) == 100_000
     assert world.core.open_count == 0
-    # The batches take 16.6 s in total.
-    assert world.now_ms - NOW_MS <= 100_000 / BATCH_MAX * INTERVAL_MS + 1_000
-    # This covers the resumed batch and the commands that follow from it.
-    assert max(world.commands_by_slice) <= 3 * len(SERVICES) * BATCH_MAX
+    # The chunks take 16.6 s in total.
+    assert world.now_ms - NOW_MS <= 100_000 / CHUNK_MAX * INTERVAL_MS + 1_000
+    # This covers the resumed chunk and the commands that follow from it.
+    assert max(world.commands_by_slice) <= 3 * len(SERVICES) * CHUNK_MAX
     committed = {txn for txn, decided in world.decided.items() if decided.decision is commit}
     assert committed == {one.begun.transaction for one in (*resumed, *committing)}
     codes = {world.decided[one.begun.transaction].code for one in late}

@@ -21,8 +21,8 @@ import pytest
 from pydantic import BaseModel, SecretStr
 
 from raytx.actors.runtime.handler_state.state import (
-    BatchState,
     OperationState,
+    RoundState,
     decode_value,
     encode_value,
 )
@@ -112,7 +112,7 @@ def members(value):
 
 @pytest.mark.parametrize(
     "state",
-    [OperationState(BatchState(lambda _: None, tuple)), PlainState()],
+    [OperationState(RoundState(lambda _: None, tuple)), PlainState()],
     ids=["service", "bench"],
 )
 @pytest.mark.parametrize("value", EXACT, ids=lambda value: str(members(value)))
@@ -162,7 +162,7 @@ def local():
 
 @pytest.mark.parametrize(
     "state",
-    [OperationState(BatchState(lambda _: None, tuple)), PlainState()],
+    [OperationState(RoundState(lambda _: None, tuple)), PlainState()],
     ids=["service", "bench"],
 )
 @pytest.mark.parametrize(

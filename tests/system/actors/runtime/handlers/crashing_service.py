@@ -23,13 +23,13 @@ from raytx.values.codec import encode_plain
 from raytx.wire.log_messages import RedoReply
 from raytx.wire.messages import (
     Command,
-    CommandBatch,
+    CommandBundle,
     Committing,
     Position,
-    QueryBatch,
-    QueryReplyBatch,
+    QueryBundle,
+    QueryReplyBundle,
     QueryRequest,
-    ReplyBatch,
+    ReplyBundle,
     Status,
 )
 from raytx.wire.records import encode
@@ -143,10 +143,10 @@ async def live(life):
     commands = life.commands
     while len(replies) < len(life.commands):
         answer = await actor.exchange(
-            encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=commands))
+            encode(CommandBundle(schema=1, sender="shard-0", incarnation="a", commands=commands))
         )
         commands = []
-        for reply in msgspec.msgpack.decode(answer, type=ReplyBatch).replies:
+        for reply in msgspec.msgpack.decode(answer, type=ReplyBundle).replies:
             if reply.status is not Status.WORKING:
                 replies[reply.transaction] = f"{reply.status.name} {reply.code}".strip()
     queries = [QueryRequest(0, "look", encode_plain(one)) for one in life.queries]
@@ -156,7 +156,7 @@ async def live(life):
         # A service can take part in snapshots only if it makes no external calls.
         actor._runner.why_no_snapshots = lambda: ""
     answers = msgspec.msgpack.decode(
-        await actor.query(encode(QueryBatch(1, queries, position))), type=QueryReplyBatch
+        await actor.query(encode(QueryBundle(1, queries, position))), type=QueryReplyBundle
     )
     found = [replies[command.transaction] for command in life.commands]
     os.write(1, msgspec.json.encode(found + [one.code for one in answers.replies]) + b"\n")

@@ -91,7 +91,7 @@ def quarantine_a_commit(lives, operation="print"):
         ("order", R, "kill"),
     ],
 )
-def test_only_the_step_that_crashed_the_batch_is_refused(lives, operation, kind, how):
+def test_only_the_step_that_crashed_the_round_is_refused(lives, operation, kind, how):
     jobs = [{}, {"at": kind.name.lower(), "how": how}, {}]
     prepares = [message(P, number, operation, **job) for number, job in enumerate(jobs)]
     assert lives.one(*prepares) == ["YES"] * 3
@@ -215,7 +215,7 @@ class Successors:
 
     def crash(self, times, run="first"):
         for _ in range(times):
-            CrashMarks(self.path, "first").set(MarkSlot.BATCHES, self.MARK)
+            CrashMarks(self.path, "first").set(MarkSlot.ROUNDS, self.MARK)
             quarantine = self.open(run)
         return quarantine
 

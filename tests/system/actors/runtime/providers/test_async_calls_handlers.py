@@ -18,12 +18,12 @@ from pydantic import BaseModel
 
 from polling import WAIT_S
 from raytx import HttpService
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.handlers import invocation
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop, CallThread
 from raytx.actors.runtime.providers.call_errors import is_unreachable
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -133,7 +133,7 @@ class Office:
 
     def start(self) -> None:
         self.provider = Provider("cards", BreakerPolicy(failures=3), lambda: self.now_s)
-        self.runner = BatchRunner("cards", self.cards.bound, self.store, self.provider)
+        self.runner = RoundRunner("cards", self.cards.bound, self.store, self.provider)
         self.calls = AsyncCalls(
             "cards",
             self.cards.bound,
@@ -285,7 +285,7 @@ async def test_a_possible_external_hold_stays_recorded_if_the_handlers_cannot_un
 ) -> None:
     office.cards.next = [ConnectionResetError("lost")]
     await office.ask(Kind.PREPARE)
-    office.runner = BatchRunner("cards", OwnCards().bound, office.store)
+    office.runner = RoundRunner("cards", OwnCards().bound, office.store)
     for kind in (Kind.PREPARE, Kind.ROLLBACK):
         reply = await office.ask(kind)
         assert reply.status is Status.ERROR
@@ -641,7 +641,7 @@ def test_text_that_is_not_utf_8_fails_its_step_only(office: Office, answer) -> N
                 raise found
             return found or Authorization(code="a")
 
-    office.runner = BatchRunner("cards", Odd().bound, office.store)
+    office.runner = RoundRunner("cards", Odd().bound, office.store)
     office.send(Kind.PREPARE)
     reply = office.replies.get_nowait()
     assert reply.status is not Status.YES

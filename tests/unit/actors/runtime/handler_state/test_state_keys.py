@@ -5,9 +5,9 @@ from enum import StrEnum
 import pytest
 
 from raytx.actors.runtime.handler_state.state import (
-    BatchState,
     OperationState,
     QueryState,
+    RoundState,
     encode_value,
 )
 from raytx.actors.runtime.stored_state.store import Store
@@ -59,7 +59,7 @@ def states(tmp_path_factory):
     bench["42"] = 1
     reader = StoreReader(place_at(data).read_service("stock"))
     yield {
-        "handler": OperationState(BatchState(store.value, store.sorted_keys)),
+        "handler": OperationState(RoundState(store.value, store.sorted_keys)),
         "bench": bench,
         "query": QueryState(store.value_for_query, store.sorted_keys),
         "audit": reader.state(),

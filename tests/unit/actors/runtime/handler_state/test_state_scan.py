@@ -7,9 +7,9 @@ from itertools import islice, product
 import pytest
 
 from raytx.actors.runtime.handler_state.state import (
-    BatchState,
     OperationState,
     QueryState,
+    RoundState,
     State,
     encode_value,
 )
@@ -36,16 +36,16 @@ def filled(tables, data) -> Store:
     return store
 
 
-def batch_on(store: Store) -> BatchState:
-    return BatchState(store.value, store.sorted_keys, stored_scan=store.scan)
+def round_on(store: Store) -> RoundState:
+    return RoundState(store.value, store.sorted_keys, stored_scan=store.scan)
 
 
 def buffered() -> OperationState:
-    """Split the data in thirds: stored, written by the batch, and written by the handler."""
+    """Split the data in thirds: stored, written by the round, and written by the handler."""
     wrong = dict.fromkeys([*KEYS[1::3], "a/000-", "a/001-"], "wrong")
-    batch = batch_on(filled(MemoryServiceTables(Journal("stock")), DATA | wrong))
-    earlier = OperationState(batch)
-    state = OperationState(batch)
+    this_round = round_on(filled(MemoryServiceTables(Journal("stock")), DATA | wrong))
+    earlier = OperationState(this_round)
+    state = OperationState(this_round)
     earlier.update({key: DATA[key] for key in KEYS[1::3]})
     earlier.update(dict.fromkeys([*KEYS[2::3], "a/002-"], "wrong"))
     del earlier["a/000-"]
@@ -76,9 +76,9 @@ def states(tmp_path_factory):
     bench.update(DATA)
     reader = StoreReader(place_at(data).read_service("stock"))
     yield {
-        "handler": OperationState(batch_on(store)),
+        "handler": OperationState(round_on(store)),
         "buffered": buffered(),
-        "unordered": OperationState(BatchState(store.value, lambda: KEYS)),
+        "unordered": OperationState(RoundState(store.value, lambda: KEYS)),
         "bench": bench,
         "bench's query": bench.read_only(),
         "query": QueryState(store.value_for_query, store.sorted_keys, store.scan_for_query),
@@ -150,7 +150,7 @@ def test_a_handler_updates_scanned_values_without_reading_them_again(monkeypatch
     filled(MemoryServiceTables(journal), DATA)
     store = Store(MemoryServiceTables(journal))
     monkeypatch.setattr(store.tables, "values", None)
-    state = OperationState(batch_on(store))
+    state = OperationState(round_on(store))
     for key, _ in state.scan("a"):
         del state[key]
     assert list(state) == ["", "b"]
@@ -158,7 +158,7 @@ def test_a_handler_updates_scanned_values_without_reading_them_again(monkeypatch
 
 def test_only_the_first_page_is_read(monkeypatch) -> None:
     tables = MemoryServiceTables(Journal("stock"))
-    state = OperationState(batch_on(filled(tables, {f"k{n:05}": n for n in range(5_000)})))
+    state = OperationState(round_on(filled(tables, {f"k{n:05}": n for n in range(5_000)})))
     state["k02501"] = "new"
     read = []
     for name in ("scan", "keys_from"):

@@ -12,7 +12,7 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -118,7 +118,7 @@ def test_a_result_keeps_its_types_and_is_reported_as_plain_data(
 
     create_store(tmp_path / "quotes.sqlite", Quotes().name)
     store = Store(SqliteServiceTables(tmp_path / "quotes.sqlite", "quotes", "run"))
-    runner = BatchRunner("quotes", Quotes().bound, store)
+    runner = RoundRunner("quotes", Quotes().bound, store)
     told = QUOTES[which][1]
     # The second prepare returns the stored vote.
     for _ in range(2):
@@ -128,7 +128,7 @@ def test_a_result_keeps_its_types_and_is_reported_as_plain_data(
     if restarted:
         store.close()
         store = Store(SqliteServiceTables(tmp_path / "quotes.sqlite", "quotes", "again"))
-        runner = BatchRunner("quotes", Quotes().bound, store)
+        runner = RoundRunner("quotes", Quotes().bound, store)
     done = run(kind)
     assert done.status == Status.ACK
     assert done.message == ""

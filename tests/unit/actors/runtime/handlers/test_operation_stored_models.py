@@ -36,7 +36,7 @@ from pydantic import (
 )
 from pydantic.alias_generators import to_camel, to_pascal
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -263,11 +263,11 @@ def test_a_result_reaches_commit_and_rollback_unchanged(tmp_path, value, last, r
     service = service_of(type(value), value)
     create_store(tmp_path / "desk.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
-    runner = BatchRunner("desk", service.bound, store)
+    runner = RoundRunner("desk", service.bound, store)
     (vote,) = runner.run([message(Kind.PREPARE)], Retention(), 1)
     assert vote.reply.status is Status.YES, vote.reply
     if reopened:
-        runner = BatchRunner("desk", service_of(type(value), value).bound, store)
+        runner = RoundRunner("desk", service_of(type(value), value).bound, store)
         service = runner.operations["make"].commit.__self__
     (done,) = runner.run([message(last)], Retention(), 2)
     store.close()
@@ -405,7 +405,7 @@ def test_a_result_that_would_not_read_back_unchanged_is_refused(tmp_path, model,
     service = service_of(model, value)
     create_store(tmp_path / "desk.sqlite", service.name)
     store = Store(SqliteServiceTables(tmp_path / "desk.sqlite", "desk", "run"))
-    (vote,) = BatchRunner("desk", service.bound, store).run([message(Kind.PREPARE)], Retention(), 1)
+    (vote,) = RoundRunner("desk", service.bound, store).run([message(Kind.PREPARE)], Retention(), 1)
     assert store.value("made") is None
     store.close()
     assert vote.reply.status == Status.NO
@@ -532,7 +532,7 @@ def test_a_step_can_commit_after_a_future_date_in_its_request_has_passed(tmp_pat
             request=payload,
         )
         return (
-            BatchRunner("vans", Vans().bound, store)
+            RoundRunner("vans", Vans().bound, store)
             .run([Work(command, "shard")], Retention(), 1)[0]
             .reply
         )

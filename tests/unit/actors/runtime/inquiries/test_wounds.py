@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.inquiries.wounds import WoundSender
+from raytx.actors.runtime.rounds.round_runner import run_round
 from raytx.actors.runtime.steps.work import Work
 from raytx.wire.messages import Inquiry
 from raytx.wire.statuses import OwnLockWait
@@ -62,7 +62,7 @@ def test_waits_and_reruns_are_measured() -> None:
     assert runner.reruns == 0
     rig.send(rollback(1))
     works = [Work(commit(number), "shard") for number in (2, 3)]
-    run_batch(runner, rig.store, works, rig.retention, NOW_MS + 30)
+    run_round(runner, rig.store, works, rig.retention, NOW_MS + 30)
     assert runner.reruns == 2
     assert sum(runner.wait_ms.counts) == 1
     assert runner.wait_ms.sum == 30
@@ -97,14 +97,14 @@ async def test_new_wounds_are_sent_one_call_at_a_time_and_repeated() -> None:
     assert calls == [[txn(7), txn(8)], [txn(9)]]
     assert obeyed == [1, 2]
     assert parts.meter.wounds == 3
-    waits = sender.oldest_waits(is_batch_running=False)
+    waits = sender.oldest_waits(is_round_running=False)
     first = OwnLockWait(transaction=txn(1), step="s", since_ms=NOW_MS, key="a", holder=txn(7))
     assert waits[0] == first
     assert len(waits) == 3
-    assert sender.oldest_waits(is_batch_running=True) == []
+    assert sender.oldest_waits(is_round_running=True) == []
     for _ in range(2):
         sender.repeat()
         sender.repeat()
         await asyncio.gather(jobs.pop(), jobs.pop())
     assert calls[2:] == [[txn(7), txn(8), txn(9)]] * 2
-    assert sender.oldest_waits(is_batch_running=True) == waits
+    assert sender.oldest_waits(is_round_running=True) == waits

@@ -8,9 +8,9 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from conformance.engines import MemoryEngine
-from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.handler_state.state import QueryState
 from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.actors.runtime.rounds.round_runner import run_round
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -44,7 +44,7 @@ class LockingRig:
 
     def replies(self, *commands):
         works = [Work(command, "shard") for command in commands]
-        outcomes = run_batch(self.runner, self.store, works, self.retention, NOW_MS)
+        outcomes = run_round(self.runner, self.store, works, self.retention, NOW_MS)
         assert all(one.reply.execution == one.work.command.execution for one in outcomes)
         # A shard decodes the replies strictly.
         encoded = msgpack.encode([outcome.reply for outcome in outcomes])

@@ -10,8 +10,8 @@ from pydantic import BaseModel, field_serializer, model_validator
 
 from conformance.engines import MemoryEngine
 from raytx import SerializableService, State
-from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.actors.runtime.rounds.round_runner import run_round
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -109,7 +109,7 @@ def send() -> Callable[..., list[Reply]]:
 
     def send(*commands) -> list[Reply]:
         works = [Work(command, "shard") for command in commands]
-        return [one.reply for one in run_batch(runner, store, works, Retention(), NOW_MS)]
+        return [one.reply for one in run_round(runner, store, works, Retention(), NOW_MS)]
 
     send(prepare(0, "put a 1"))
     send(commit(0))

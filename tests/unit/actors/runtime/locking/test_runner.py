@@ -8,9 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from conformance.engines import SqliteEngine
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migrations.migrator import _decisions
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
@@ -149,7 +149,7 @@ def test_a_holder_upgrades_its_lock_ahead_of_a_waiter(rig) -> None:
     assert rig.send(prepare(2, "put a 2", step="t", position=1)) == [(2, "yes")]
 
 
-def test_waiting_and_new_steps_run_by_age_after_the_commits_of_their_batch(rig) -> None:
+def test_waiting_and_new_steps_run_by_age_after_the_commits_of_their_round(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "put b 1"))
     rig.send(prepare(3, "add a 1", "add b 1"))
     assert rig.send(prepare(4, "add b 1"), commit(1), commit(2)) == [
@@ -298,7 +298,7 @@ def test_a_waiting_step_from_a_fenced_shard_takes_no_lock(rig) -> None:
     assert rig.send(replace(commit(1), epoch=2)) == [(1, "ack"), (2, "E_FENCED"), (3, "yes", 1)]
 
 
-def test_a_batch_that_runs_again_on_a_full_disk_counts_once(rig, monkeypatch) -> None:
+def test_a_round_that_runs_again_on_a_full_disk_counts_once(rig, monkeypatch) -> None:
     rig.send(prepare(1, "add a 1"), prepare(2, "add a 1"), prepare(3, "put b 1"))
     rig.send(prepare(4, "get b"))
     tables = rig.store.tables
@@ -356,9 +356,9 @@ def test_a_damaged_lock_row_is_refused_and_audited() -> None:
 def test_a_service_changes_its_kind_only_without_open_steps(rig) -> None:
     rig.send(prepare(1, "put a 1"))
     with pytest.raises(DefiniteError, match=f"now a Service, but step 's' of transaction {txn(1)}"):
-        BatchRunner("shelf", Stack().bound, rig.store).check_kind()
+        RoundRunner("shelf", Stack().bound, rig.store).check_kind()
     rig.send(commit(1))
-    rig.runner = BatchRunner("shelf", Stack().bound, rig.store)
+    rig.runner = RoundRunner("shelf", Stack().bound, rig.store)
     rig.runner.check_kind()
     rig.send(commit(1), prepare(2, "x", execution=0))
     with pytest.raises(DefiniteError, match=r"now a SerializableService.*as a Service again"):

@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 
 from conformance.engines import SqliteEngine
-from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.migrations.migrator import Migrator
+from raytx.actors.runtime.rounds.round_runner import run_round
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
@@ -33,7 +33,7 @@ async def test_an_open_step_of_the_other_kind_prevents_the_migration(before, aft
     writer = Writer("shelf", lambda error: loop.call_soon_threadsafe(failure.set_result, error))
     with closing(SqliteEngine()) as engine, closing(Store(engine.open_service())) as store:
         step = Work(prepare(1, "put a 1", execution=execution), "shard")
-        run_batch(runner_of(old, old.bound, store), store, [step], Retention(), NOW_MS)
+        run_round(runner_of(old, old.bound, store), store, [step], Retention(), NOW_MS)
         with closing(writer):
             migrator = Migrator(new, store, writer, None, lambda _: None)
             migrating = asyncio.create_task(migrator.migrate([add_suffix], NOW_MS))

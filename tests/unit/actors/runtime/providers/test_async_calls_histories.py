@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel, FutureDatetime
 
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -77,7 +77,7 @@ class Office:
         self.start()
 
     def start(self) -> None:
-        self.runner = BatchRunner("taxis", self.taxis.bound, self.store)
+        self.runner = RoundRunner("taxis", self.taxis.bound, self.store)
         self.asking = AsyncCalls(
             "taxis",
             self.taxis.bound,

@@ -23,19 +23,19 @@ from raytx.application.participant import ParticipantSpec
 from raytx.definitions.definition import decode_plain, encode_plain
 from raytx.definitions.settings import make_settings
 from raytx.errors import DefiniteError
-from raytx.rpc import batching
+from raytx.rpc import bundling
 from raytx.storage.data_directory import DataDirectory
 from raytx.storage.sqlite.schema import create_store
 from raytx.testing.benches import ServiceBench
 from raytx.wire.messages import (
     Command,
-    CommandBatch,
+    CommandBundle,
     Kind,
-    QueryBatch,
+    QueryBundle,
     QueryReply,
-    QueryReplyBatch,
+    QueryReplyBundle,
     QueryRequest,
-    ReplyBatch,
+    ReplyBundle,
 )
 from raytx.wire.records import encode
 from unit.actors.runtime.actor_rig import OneLoop, Owner, txn
@@ -119,17 +119,17 @@ async def ask(actor: ServiceActor, *queries: tuple[str, Any]) -> list[QueryReply
         QueryRequest(number, name, encode_plain(request))
         for number, (name, request) in enumerate(queries)
     ]
-    answer = await actor.query(encode(QueryBatch(1, sent)))
-    return msgspec.msgpack.decode(answer, type=QueryReplyBatch).replies
+    answer = await actor.query(encode(QueryBundle(1, sent)))
+    return msgspec.msgpack.decode(answer, type=QueryReplyBundle).replies
 
 
 async def pay(actor: ServiceActor, kind: Kind, amount: int = 10) -> None:
     request = encode_plain({"left": 0, "held": amount}) if kind is Kind.PREPARE else b""
     command = Command(txn(1), "pay", kind, attempt=1, epoch=1, operation="pay", request=request)
     answer = await actor.exchange(
-        encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=[command]))
+        encode(CommandBundle(schema=1, sender="shard-0", incarnation="a", commands=[command]))
     )
-    assert len(msgspec.msgpack.decode(answer, type=ReplyBatch).replies) == 1
+    assert len(msgspec.msgpack.decode(answer, type=ReplyBundle).replies) == 1
 
 
 ANN = {"owner": "ann"}
@@ -147,7 +147,7 @@ async def test_a_query_sees_holds_and_committed_data(actor: ServiceActor) -> Non
     assert decode_plain(paid.answer) == {"left": 90, "held": 0}
 
 
-async def test_a_query_does_not_see_the_writes_of_an_uncommitted_batch(
+async def test_a_query_does_not_see_the_writes_of_an_uncommitted_round(
     actor: ServiceActor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await pay(actor, Kind.PREPARE)
@@ -236,8 +236,8 @@ async def test_too_many_queries_are_refused(
 async def test_queries_that_do_not_fit_into_a_reply_are_retried(
     actor: ServiceActor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(query_server, "BATCH_BYTES_MAX", 1_000)
-    assert batching.BATCH_BYTES_MAX > 1_000
+    monkeypatch.setattr(query_server, "BUNDLE_BYTES_MAX", 1_000)
+    assert bundling.BUNDLE_BYTES_MAX > 1_000
     replies = await ask(actor, *[("long", {"owner": "600"})] * 3)
     assert [reply.code for reply in replies] == ["", "", "E_NOT_READY"]
 
@@ -285,12 +285,12 @@ async def test_a_service_that_is_not_serving_refuses_queries(tmp_path: Path) -> 
 
 
 async def test_bytes_that_are_not_queries_are_refused(actor: ServiceActor) -> None:
-    for payload in (b"", b"\xc1", encode(QueryBatch(2, []))):
+    for payload in (b"", b"\xc1", encode(QueryBundle(2, []))):
         with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
             await actor.query(payload)
     reply = msgspec.msgpack.decode(
-        await actor.query(encode(QueryBatch(1, [QueryRequest(1, "purse", b"\xc1")]))),
-        type=QueryReplyBatch,
+        await actor.query(encode(QueryBundle(1, [QueryRequest(1, "purse", b"\xc1")]))),
+        type=QueryReplyBundle,
     ).replies[0]
     assert reply.code == "E_INVALID_INPUT"
 

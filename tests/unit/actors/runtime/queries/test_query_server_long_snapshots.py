@@ -1,4 +1,4 @@
-"""A snapshot with many queries is answered in parts from one state, while batches continue."""
+"""A snapshot with many queries is answered in parts from one state, while rounds continue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from raytx.actors.runtime.queries import query_server, views
 from raytx.definitions.definition import decode_plain, encode_plain
 from raytx.errors import ErrorCode
-from raytx.wire.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
+from raytx.wire.messages import Position, QueryBundle, QueryReplyBundle, QueryRequest
 from raytx.wire.records import encode
 from unit.actors.runtime.isolation_rig import IsolationRig, start
 from unit.actors.scripted_services import Script, Seen, Vault, commit, prepare
@@ -23,8 +23,8 @@ BEFORE = [{"a": 1, "b": 1}]
 
 async def ask(rig: IsolationRig, count: int, sequence: int = 1) -> list:
     queries = [QueryRequest(n, "run", encode_plain({"lines": ["scan"]})) for n in range(count)]
-    answer = await rig.actor.query(encode(QueryBatch(1, queries, Position(sequence, "", []))))
-    replies = msgspec.msgpack.decode(answer, type=QueryReplyBatch).replies
+    answer = await rig.actor.query(encode(QueryBundle(1, queries, Position(sequence, "", []))))
+    replies = msgspec.msgpack.decode(answer, type=QueryReplyBundle).replies
     return [one.code or decode_plain(one.answer)["values"] for one in replies]
 
 
@@ -63,7 +63,7 @@ async def test_the_view_of_a_disconnected_client_is_dropped(rig: IsolationRig, m
     assert await ask(rig, 4) == [ErrorCode.EXPIRED] * 4
 
 
-async def test_a_kept_view_expires_when_batches_no_longer_update_it(rig: IsolationRig) -> None:
+async def test_a_kept_view_expires_when_rounds_no_longer_update_it(rig: IsolationRig) -> None:
     await ask(rig, 4)
     rig.skipped_s = views.UNDO_IDLE_S + 1
     rig.log = Position(2, "", [])

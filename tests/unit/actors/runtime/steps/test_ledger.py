@@ -1,4 +1,4 @@
-"""Every cell of the ledger's table, its replies, fencing, and the order within a batch."""
+"""Every cell of the ledger's table, its replies, fencing, and the order within a round."""
 
 from typing import NamedTuple
 

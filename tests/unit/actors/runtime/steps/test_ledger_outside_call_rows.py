@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -73,7 +73,7 @@ class Desk:
 
     def open(self) -> None:
         self.store = Store(SqliteServiceTables(self.path, "carrier", "run"))
-        self.runner = BatchRunner("carrier", Carrier().bound, self.store)
+        self.runner = RoundRunner("carrier", Carrier().bound, self.store)
 
     def reopen(self) -> None:
         self.store.close()
@@ -164,7 +164,7 @@ def test_a_rollback_repeats_the_call_with_the_same_request_and_undoes_its_effect
 def test_a_resolved_rollback_calls_nothing_even_if_its_operation_is_gone(desk: Desk) -> None:
     """The call might fail forever, and the service holds nothing until the call has returned."""
     desk.run(work(Kind.PREPARE))
-    desk.runner = BatchRunner("carrier", {}, desk.store)
+    desk.runner = RoundRunner("carrier", {}, desk.store)
     rollback = work(Kind.ROLLBACK, operation="")
     resolved = replace(rollback, command=replace(rollback.command, resolved=True))
     assert desk.run(resolved)[0].reply.status is Status.ACK
@@ -197,7 +197,7 @@ def test_a_retried_call_cannot_change_its_request(desk: Desk) -> None:
 @pytest.mark.parametrize("kind", [Kind.PREPARE, Kind.ROLLBACK])
 def test_removing_a_handler_does_not_discard_its_open_call(desk: Desk, kind: Kind) -> None:
     desk.run(work(Kind.PREPARE))
-    desk.runner = BatchRunner("carrier", {}, desk.store)
+    desk.runner = RoundRunner("carrier", {}, desk.store)
     assert desk.run(work(kind))[0].reply.status is Status.ERROR
     assert desk.row().state is RowState.ASKED
 

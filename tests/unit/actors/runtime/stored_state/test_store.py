@@ -87,7 +87,7 @@ def test_a_reopened_store_has_the_same_contents(path):
     again.close()
 
 
-def test_a_rolled_back_batch_leaves_nothing(store):
+def test_a_rolled_back_round_leaves_nothing(store):
     store.begin()
     row = held(1)
     store.write({(row.transaction, row.step): row}, {}, {"a": b"\x01"}, {1: 2})
@@ -153,14 +153,14 @@ def test_a_late_rollback_keeps_its_row_through_a_restart_and_beyond_the_retentio
     store.save_call_notes({key: CallNote(int(Kind.PREPARE), 3, 3)})
     store.change_late_rollbacks({key: LateRollback(9, 10)})
     put(store, [finished(held(n), command(n, Kind.ROLLBACK), 9) for n in (1, 2)])
-    assert purging(store, Retention(1 << 40), batches=2) == {txn(1)}
+    assert purging(store, Retention(1 << 40), rounds=2) == {txn(1)}
     store.close()
     store = Store(SqliteServiceTables(path, "vault", "run"))
     store.load_call_notes()
     assert (store.late_rollbacks, store.call_notes) == ({key: (9, 10)}, {})
-    assert purging(store, Retention(1 << 40), batches=2) == {txn(1)}
+    assert purging(store, Retention(1 << 40), rounds=2) == {txn(1)}
     store.drop_late_rollbacks([key])
-    assert purging(store, Retention(1 << 40), batches=2) == set()
+    assert purging(store, Retention(1 << 40), rounds=2) == set()
     store.close()
 
 
@@ -384,7 +384,7 @@ def test_the_watermark_is_stored_and_never_falls(path):
     again.close()
 
 
-def test_purge_is_bounded_per_batch_and_terminates(store):
+def test_purge_is_bounded_per_round_and_terminates(store):
     count = 2 * PURGE_ROWS_MAX + 10
     put(store, [tombstone(command(n), 1) for n in range(1, count + 1)])
     retention = Retention(10**6)
@@ -416,7 +416,7 @@ def test_a_row_that_was_open_during_a_purge_is_purged_once_it_finishes(store):
     assert purging(store, retention) == {txn(2)}
 
 
-def test_a_row_that_finishes_during_a_purge_is_purged_in_the_next_batch(store):
+def test_a_row_that_finishes_during_a_purge_is_purged_in_the_next_round(store):
     put(store, [held(1), held(2)])
     put(store, [finished(held(1), command(1, Kind.COMMIT), 9)], retention=Retention(1_000))
     assert purging(store, Retention(1_000)) == {txn(2)}

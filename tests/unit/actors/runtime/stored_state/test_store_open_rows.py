@@ -1,4 +1,4 @@
-"""The count of open rows is correct even if batches run between its pages."""
+"""The count of open rows is correct even if rounds run between its pages."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def test_the_count_of_open_rows_matches_the_ledger(seed: int) -> None:
 
     ledger = some(25)
     for _ in range(20):
-        batch = some(5)
-        rows.count += rows.change(batch, ledger)
-        ledger |= batch
+        this_round = some(5)
+        rows.count += rows.change(this_round, ledger)
+        ledger |= this_round
         open_keys = sorted(key for key, row in ledger.items() if row.is_open)
         if rows.counted_to is not None:
             rows.add_page([key for key in open_keys if key > rows.counted_to][:3], 3)

@@ -11,21 +11,21 @@ from raytx.wire.ids import make_id
 from raytx.wire.messages import (
     SCHEMA_VERSION,
     Command,
-    CommandBatch,
+    CommandBundle,
     Kind,
     Reply,
-    ReplyBatch,
+    ReplyBundle,
     Status,
 )
 from raytx.wire.records import encode
 
 
 def send(participant, *commands: Command) -> list[Reply]:
-    participant.arrive(encode(CommandBatch(SCHEMA_VERSION, "shard", "1", list(commands))))
+    participant.arrive(encode(CommandBundle(SCHEMA_VERSION, "shard", "1", list(commands))))
     return [
         reply
         for mail in participant.run_round(1, 0)
-        for reply in msgspec.msgpack.decode(mail.payload, type=ReplyBatch).replies
+        for reply in msgspec.msgpack.decode(mail.payload, type=ReplyBundle).replies
     ]
 
 

@@ -295,13 +295,13 @@ class FlowBench:
         self._queue = []
         self.records += records
         self._sequence += 1
-        batch = [EpochRecord(self.core.epochs[partition_of(r.transaction)], r) for r in records]
+        group = [EpochRecord(self.core.epochs[partition_of(r.transaction)], r) for r in records]
         request = AppendRequest(
             schema=1,
             shard=0,
             incarnation=str(self._incarnation),
             sequence=self._sequence,
-            records=batch,
+            records=group,
         )
         (reply,) = self.log.append([request], self.now_ms)
         results = list(zip(records, reply.results, strict=True))

@@ -13,7 +13,7 @@ from raytx.orchestrator.core.flows import resident_flows
 from raytx.orchestrator.core.flows.resident_flows import ResidentFlows
 from raytx.orchestrator.core.flows.sleepers import FULL_REPORT_MS, TIMER_MS_MAX
 from raytx.orchestrator.core.flows.wake_quota import WakeQuota
-from raytx.orchestrator.core.recovery.recovery import BATCH_MAX, INTERVAL_MS
+from raytx.orchestrator.core.recovery.recovery import CHUNK_MAX, INTERVAL_MS
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.wire.ids import make_id
 from raytx.wire.log_messages import DueSleeper
@@ -67,7 +67,7 @@ def test_each_saga_may_wake_as_many_flows_as_it_leaves_room_for(open_max, shares
     assert [sum(quota.take(saga) for _ in range(20)) for saga in "abc"] == shares
     assert quota.measure() == {}
     assert quota.room("a") == shares[0]
-    assert WakeQuota(OpenTransactions(), 10**6).room() == BATCH_MAX
+    assert WakeQuota(OpenTransactions(), 10**6).room() == CHUNK_MAX
 
 
 def test_each_short_wait_ends_on_time_without_a_poll() -> None:
@@ -155,7 +155,7 @@ def test_a_committed_flow_uses_its_quota_only_while_it_waits_to_start_others() -
 
 
 @pytest.mark.parametrize(("idle", "room"), [(6_000, 128), (6_900, 33), (7_000, 0)])
-def test_starts_behind_many_idle_flows_wake_in_batches(idle, room, monkeypatch) -> None:
+def test_starts_behind_many_idle_flows_wake_in_chunks(idle, room, monkeypatch) -> None:
     transactions = OpenTransactions()
     monkeypatch.setattr(transactions, "is_idle", lambda _: True)
     quota = WakeQuota(transactions, 4_096)

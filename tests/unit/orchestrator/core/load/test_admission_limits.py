@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, StrictInt
 
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -41,7 +41,7 @@ from raytx.storage.sqlite.schema import create_store
 from raytx.storage.sqlite.tables import SqliteServiceTables
 from raytx.values.redaction import REDACTED, redact
 from raytx.wire.ids import make_id
-from raytx.wire.messages import ClientBatch, Command, Kind, LookupRequest, Status, SubmitRequest
+from raytx.wire.messages import ClientBundle, Command, Kind, LookupRequest, Status, SubmitRequest
 from unit.orchestrator.core.coordinator_bench import CALLER, CoreBench, outcomes, saga, step
 
 ESCAPE = "\x1b[2J"
@@ -284,7 +284,7 @@ def test_a_result_that_is_too_long_refuses_the_step_and_changes_nothing(tmp_path
     create_store(tmp_path / "till.sqlite", "till")
     store = Store(SqliteServiceTables(tmp_path / "till.sqlite", "till", "run"))
     try:
-        runner = BatchRunner("till", Till().bound, store)
+        runner = RoundRunner("till", Till().bound, store)
         for kind, operation in ((Kind.PREPARE, "put"), (Kind.PERFORM, "tell")):
             command = Command(
                 make_id(9, 1, 1, kind),
@@ -322,7 +322,7 @@ def test_the_message_of_a_handlers_error_is_truncated(tmp_path: Path) -> None:
             operation="put",
             request=encode_plain({"size": -1}),
         )
-        (outcome,) = BatchRunner("till", Till().bound, store).run(
+        (outcome,) = RoundRunner("till", Till().bound, store).run(
             [Work(command, "shard-0")], Retention(), 1_000
         )
         assert outcome.reply is not None
@@ -377,6 +377,6 @@ class Till(Service):
         return self.prepare_put(state, request)
 
 
-def test_a_client_batch_without_requests_is_empty() -> None:
-    assert ClientBatch(1, "client", []).empty
-    assert not ClientBatch(1, "client", [], lookups=[LookupRequest(1, "k", "")]).empty
+def test_a_client_bundle_without_requests_is_empty() -> None:
+    assert ClientBundle(1, "client", []).empty
+    assert not ClientBundle(1, "client", [], lookups=[LookupRequest(1, "k", "")]).empty

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Flow, StepError, Tx
-from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.rounds.round_runner import run_round
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.core.commit.inquiries import answer_unknown
@@ -125,12 +125,12 @@ def test_a_flow_that_fails_on_carried_votes_first_runs_again_on_stored_ones():
     assert bench.events.count("flow_failed") == 0
 
 
-def test_carried_votes_survive_a_batch_that_is_repeated_on_a_full_disk():
+def test_carried_votes_survive_a_round_that_is_repeated_on_a_full_disk():
     bench = stocked()
     bench.holds = lambda command: command.kind is Kind.COMMIT
     bench.submit(first=ORDER, second=ORDER)
     bench.runners["left"].reload()
-    run_batch(bench.runners["left"], bench.stores["left"], [], Retention(), NOW_MS)
+    run_round(bench.runners["left"], bench.stores["left"], [], Retention(), NOW_MS)
     bench.release()
     assert bench.state("left") == {"a": 2, "q": 3}
 

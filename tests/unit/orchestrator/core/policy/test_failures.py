@@ -21,7 +21,7 @@ def test_a_cancel_comes_before_the_quarantine(is_cancelled, record):
     stored = stored_transaction(2, woken_ms=950)
     transaction = stored.begun.transaction
     mark = Parked.park(transaction, WHOLE_TRANSACTION, 960, code="E_QUARANTINED", message="")
-    # The first transaction uses up this interval's batch, so the second one stays queued.
+    # The first transaction uses up this interval's chunk, so the second one stays queued.
     bench = CoreBench(adopted=[stored_transaction(1)])
     bench.core.take_partitions({5: 2}, [replace(stored, parked=[mark])], NOW_MS)
     if is_cancelled:

@@ -19,7 +19,7 @@ from raytx.orchestrator.shard import actor as shard_module
 from raytx.orchestrator.shard.actor import Shard
 from raytx.runtime.actor import Process
 from raytx.wire.ids import make_id
-from raytx.wire.messages import CommandBatch, Inquiry
+from raytx.wire.messages import CommandBundle, Inquiry
 from raytx.wire.records import StoredTransaction
 
 
@@ -56,7 +56,7 @@ async def test_a_shard_says_when_it_is_asked_about_a_partition_that_it_does_not_
 ) -> None:
     inquiry = Inquiry(make_id(5, partition, 1, 1), "pay", epoch)
     answer = await owner_of_partition_7(EmptyLog()).inquire(msgspec.msgpack.encode([inquiry]))
-    assert msgspec.msgpack.decode(answer, type=CommandBatch).is_misdirected is is_misdirected
+    assert msgspec.msgpack.decode(answer, type=CommandBundle).is_misdirected is is_misdirected
 
 
 async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
@@ -77,7 +77,7 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
         monkeypatch.setattr(shard, "_now_ms", lambda now_ms=now_ms: now_ms)
         answer = await shard.inquire(inquiry)
         # The shard sends neither Commit nor Rollback, so the hold stays.
-        assert msgspec.msgpack.decode(answer, type=CommandBatch).commands == []
+        assert msgspec.msgpack.decode(answer, type=CommandBundle).commands == []
         assert log.asked == [unknown_id]
     (alarm,) = alarms
     assert alarm["event"] == "unknown_to_log"

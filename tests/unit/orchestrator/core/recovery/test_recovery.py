@@ -9,7 +9,7 @@ from raytx.definitions.definition import Definition, encode_plain
 from raytx.orchestrator.core.effects import Effects, Lookup, Subscriber
 from raytx.orchestrator.core.recovery.quarantine import TRIAL_MS
 from raytx.orchestrator.core.recovery.recovery import (
-    BATCH_MAX,
+    CHUNK_MAX,
     INTERVAL_MS,
     PendingRecovery,
     RecoveryQueue,
@@ -84,8 +84,8 @@ def test_a_cancel_of_a_transaction_from_the_log_proposes_abort_at_once() -> None
 
 
 def test_a_cancel_of_a_queued_transaction_applies_when_it_is_resumed() -> None:
-    bench = CoreBench(adopted=[stored_transaction(n) for n in range(1, BATCH_MAX + 2)])
-    last = stored_transaction(BATCH_MAX + 1).begun.transaction
+    bench = CoreBench(adopted=[stored_transaction(n) for n in range(1, CHUNK_MAX + 2)])
+    last = stored_transaction(CHUNK_MAX + 1).begun.transaction
     assert last not in {c.transaction for c in commands(bench.adopted)}
     assert not bench.core.cancel(CALLER, "", last, NOW_MS).records
     effects = bench.tick(INTERVAL_MS)
@@ -95,18 +95,18 @@ def test_a_cancel_of_a_queued_transaction_applies_when_it_is_resumed() -> None:
 
 
 def test_a_cancel_takes_precedence_over_a_deadline_that_passed_meanwhile() -> None:
-    bench = CoreBench(adopted=[stored_transaction(n) for n in range(1, BATCH_MAX + 2)])
-    last = stored_transaction(BATCH_MAX + 1).begun.transaction
+    bench = CoreBench(adopted=[stored_transaction(n) for n in range(1, CHUNK_MAX + 2)])
+    last = stored_transaction(CHUNK_MAX + 1).begun.transaction
     bench.core.cancel(CALLER, "", last, NOW_MS)
     assert [r.code for r in bench.tick(100_000).records if r.transaction == last] == ["E_CANCELLED"]
 
 
-def test_recovered_transactions_are_resumed_in_batches() -> None:
-    bench = CoreBench(adopted=[stored_transaction(n) for n in range(1, 2 * BATCH_MAX + 2)])
-    assert len(commands(bench.adopted)) == BATCH_MAX
+def test_recovered_transactions_are_resumed_in_chunks() -> None:
+    bench = CoreBench(adopted=[stored_transaction(n) for n in range(1, 2 * CHUNK_MAX + 2)])
+    assert len(commands(bench.adopted)) == CHUNK_MAX
     assert bench.core.next_due_ms == NOW_MS + INTERVAL_MS
     assert not bench.tick(0).commands
-    assert len(commands(bench.tick(INTERVAL_MS))) == BATCH_MAX
+    assert len(commands(bench.tick(INTERVAL_MS))) == CHUNK_MAX
     assert len(commands(bench.tick(INTERVAL_MS))) == 1
 
 

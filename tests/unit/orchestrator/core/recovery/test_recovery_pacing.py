@@ -1,4 +1,4 @@
-"""After a restart open transactions are resumed in batches, however many there are."""
+"""After a restart open transactions are resumed in chunks, however many there are."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from raytx.definitions.definition import Step
 from raytx.definitions.saga import Saga
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.core.recovery.recovery import BATCH_MAX
+from raytx.orchestrator.core.recovery.recovery import CHUNK_MAX
 from raytx.wire.log_messages import AppendResult, AppendStatus
 from raytx.wire.messages import OutcomeStatus
 from raytx.wire.records import Decision
@@ -36,7 +36,7 @@ def test_decided_transactions_are_resumed_first_then_by_deadline() -> None:
 def test_a_queued_transaction_whose_deadline_passes_is_not_prepared() -> None:
     world = RecoveryBench()
     doomed = stored(1, deadline_ms=NOW_MS + 10)
-    world.adopt([*(stored(n, decided=Decision.ABORT) for n in range(2, BATCH_MAX + 2)), doomed])
+    world.adopt([*(stored(n, decided=Decision.ABORT) for n in range(2, CHUNK_MAX + 2)), doomed])
     world.run(NOW_MS + 60_000)
     assert world.decided[doomed.begun.transaction].code == "E_TIMEOUT"
 
@@ -44,7 +44,7 @@ def test_a_queued_transaction_whose_deadline_passes_is_not_prepared() -> None:
 def test_a_cancel_of_a_queued_transaction_aborts_it_when_it_is_resumed() -> None:
     world = RecoveryBench()
     last = stored(0)
-    world.adopt([*(stored(n, decided=Decision.COMMIT) for n in range(1, BATCH_MAX + 1)), last])
+    world.adopt([*(stored(n, decided=Decision.COMMIT) for n in range(1, CHUNK_MAX + 1)), last])
     effects = world.core.cancel(ReplyTo("client", 1), "k0", "", world.now_ms)
     assert not effects.records
     world.run(NOW_MS + 60_000)
@@ -63,7 +63,7 @@ def test_a_cancelled_transaction_that_committed_still_has_its_input() -> None:
     saga = Saga(name="sample", input=Input, steps=[*SAGA.steps, tell])
     world = RecoveryBench()
     world.core = Coordinator({("sample", 1): saga}, open_max=10)
-    before = 5 * BATCH_MAX
+    before = 5 * CHUNK_MAX
     last = stored(before + 1, decided=Decision.COMMIT, deadline_ms=NOW_MS + 25_000)
     world.adopt(
         [last, *(stored(n, decided=Decision.COMMIT, deadline_ms=NOW_MS) for n in range(before))]

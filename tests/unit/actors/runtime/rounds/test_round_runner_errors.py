@@ -1,4 +1,4 @@
-"""Tests which errors fail a single message, and which fail the whole batch."""
+"""Tests which errors fail a single message, and which fail the whole round."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -87,11 +87,11 @@ class Desk(Service):
         return NotYet("later") if request.what == "later" else Done(what=request.what)
 
 
-class BatchRig:
+class RoundRig:
     def __init__(self, path: Path) -> None:
         create_store(path, "desk")
         self.store = Store(SqliteServiceTables(path, "desk", "run"))
-        self.runner = BatchRunner("desk", Desk().bound, self.store)
+        self.runner = RoundRunner("desk", Desk().bound, self.store)
 
     def run(self, *works: Work, **more: bool) -> list[Reply | None]:
         return [outcome.reply for outcome in self.runner.run(works, Retention(), NOW_MS, **more)]
@@ -135,14 +135,14 @@ def work(
 
 
 @pytest.fixture
-def rig(tmp_path: Path) -> Iterator[BatchRig]:
-    made = BatchRig(tmp_path / "desk.sqlite")
+def rig(tmp_path: Path) -> Iterator[RoundRig]:
+    made = RoundRig(tmp_path / "desk.sqlite")
     yield made
     made.store.close()
 
 
 @pytest.mark.parametrize("what", ["disk", "damage"])
-def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: BatchRig, what: str) -> None:
+def test_a_store_failure_fails_the_round_and_writes_nothing(rig: RoundRig, what: str) -> None:
     with pytest.raises(type(RAISED[what])):
         rig.run(work(P, number=2), work(P, what))
     assert rig.done is None
@@ -160,7 +160,7 @@ def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: BatchRig, what:
     ],
 )
 def test_a_handler_that_raises_fails_only_its_own_step_and_writes_nothing(
-    rig: BatchRig, what: str, code: str, told: str
+    rig: RoundRig, what: str, code: str, told: str
 ) -> None:
     bad, good = rig.run(work(P, what), work(P, number=2))
     assert bad.status == Status.ERROR
@@ -171,7 +171,7 @@ def test_a_handler_that_raises_fails_only_its_own_step_and_writes_nothing(
     assert rig.row(1) is None
 
 
-def test_an_unreadable_perform_is_refused_without_a_row(rig: BatchRig) -> None:
+def test_an_unreadable_perform_is_refused_without_a_row(rig: RoundRig) -> None:
     command = Command(
         txn(1), "s", F, attempt=1, epoch=1, operation="send", request=encode_plain({"what": 7})
     )
@@ -183,7 +183,7 @@ def test_an_unreadable_perform_is_refused_without_a_row(rig: BatchRig) -> None:
     assert "what" in reply.message
 
 
-def test_a_perform_leaves_a_row_only_when_it_is_done(rig: BatchRig) -> None:
+def test_a_perform_leaves_a_row_only_when_it_is_done(rig: RoundRig) -> None:
     refused = rig.one(F, "no")
     later = rig.one(F, "later")
     assert refused.status == Status.NO
@@ -204,7 +204,7 @@ def test_a_perform_leaves_a_row_only_when_it_is_done(rig: BatchRig) -> None:
     assert rig.done == ["pen"]
 
 
-def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: BatchRig) -> None:
+def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: RoundRig) -> None:
     later = rig.one(P, "later")
     refused = rig.one(P, "no")
     assert later.status == Status.NOT_YET
@@ -225,7 +225,7 @@ def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: BatchRig)
     ("kind", "operation", "status"), [(P, "book", Status.YES), (F, "call", Status.ACK)]
 )
 def test_the_external_call_runs_before_the_handler(
-    rig: BatchRig, kind: Kind, operation: str, status: Status
+    rig: RoundRig, kind: Kind, operation: str, status: Status
 ) -> None:
     assert rig.one(kind, operation=operation) is None
     assert (rig.row() and rig.row().state) == (RowState.ASKED if kind is P else None)
@@ -237,9 +237,9 @@ def test_the_external_call_runs_before_the_handler(
     assert rig.one(kind, operation=operation).status is status
 
 
-def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: BatchRig) -> None:
+def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: RoundRig) -> None:
     assert rig.one(P).status is Status.YES
-    rig.runner = BatchRunner("desk", {}, rig.store)
+    rig.runner = RoundRunner("desk", {}, rig.store)
     refused = rig.one(P, number=2)
     assert refused.status == Status.NO
     assert refused.code == "E_SERVICE_DEFINITION"
@@ -251,13 +251,13 @@ def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: 
         assert rig.row().state == RowState.PREPARED
         assert "deploy a version that has it" in reply.message
     assert rig.one(F, number=3).status is Status.ERROR
-    rig.runner = BatchRunner("desk", Desk().bound, rig.store)
+    rig.runner = RoundRunner("desk", Desk().bound, rig.store)
     assert rig.one(C).status is Status.ACK
 
 
 @pytest.mark.parametrize(("kind", "operation"), [(P, "send"), (F, "hold")])
 def test_an_operation_of_the_wrong_kind_counts_as_unknown(
-    rig: BatchRig, kind: Kind, operation: str
+    rig: RoundRig, kind: Kind, operation: str
 ) -> None:
     reply = rig.one(kind, operation=operation)
     assert reply.status is (Status.NO if kind is P else Status.ERROR)
@@ -265,7 +265,7 @@ def test_an_operation_of_the_wrong_kind_counts_as_unknown(
     assert rig.done is None
 
 
-def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: BatchRig) -> None:
+def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: RoundRig) -> None:
     rig.run(work(P, number=1), work(P, "cup", number=2))
     commit, rollback = rig.run(work(C, number=1), work(R, number=2))
     assert commit.status == Status.ACK
@@ -281,7 +281,7 @@ def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: BatchRig) ->
     assert rig.row(1).finished_ms == NOW_MS
 
 
-def test_one_batch_can_prepare_and_finish_a_step(rig: BatchRig) -> None:
+def test_one_round_can_prepare_and_finish_a_step(rig: RoundRig) -> None:
     replies = rig.run(work(P), work(C), work(C), work(P))
     assert [r.status for r in replies] == [Status.YES, Status.ACK, Status.ACK, Status.YES]
     assert rig.row().state is RowState.COMMITTED
@@ -291,7 +291,7 @@ def test_one_batch_can_prepare_and_finish_a_step(rig: BatchRig) -> None:
     assert late.code == "E_LATE_PREPARE"
 
 
-def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: BatchRig) -> None:
+def test_the_highest_epoch_in_a_round_applies_to_the_whole_round(rig: RoundRig) -> None:
     both = rig.run(work(P, number=1, epoch=1), work(P, number=2, epoch=2))
     replies = {reply.transaction: (reply.status, reply.code) for reply in both}
     assert replies == {txn(1): (Status.FENCED, "E_FENCED"), txn(2): (Status.YES, "")}
@@ -299,7 +299,7 @@ def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: BatchRig) 
     assert rig.one(P, number=3, epoch=1).status is Status.FENCED
 
 
-def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: BatchRig) -> None:
+def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: RoundRig) -> None:
     command = Command("not an id", "s", P, attempt=1, epoch=9, operation="hold", request=b"")
     (reply,) = rig.run(Work(command, "peer"))
     assert reply.status == Status.VIOLATION
@@ -308,16 +308,16 @@ def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: BatchRig
     assert "id is invalid" in reply.message
 
 
-def test_a_batch_that_only_raises_the_epoch_is_durable(rig: BatchRig) -> None:
+def test_a_round_that_only_raises_the_epoch_is_durable(rig: RoundRig) -> None:
     assert rig.one(C, epoch=4).status is Status.VIOLATION
     assert rig.store.epochs() == {7: 4}
     sequence = rig.store.tables.database.sequence
-    # A batch with nothing to write causes no commit and no sync.
+    # A round with nothing to write causes no commit and no sync.
     assert rig.one(C, epoch=4).status is Status.VIOLATION
     assert rig.store.tables.database.sequence == sequence
 
 
-def test_an_epoch_is_stored_by_the_next_batch_if_its_first_write_failed(rig: BatchRig) -> None:
+def test_an_epoch_is_stored_by_the_next_round_if_its_first_write_failed(rig: RoundRig) -> None:
     with pytest.raises(StoreError):
         rig.run(work(P, "disk", epoch=3))
     rig.runner.reload()
@@ -326,7 +326,7 @@ def test_an_epoch_is_stored_by_the_next_batch_if_its_first_write_failed(rig: Bat
     assert rig.store.epochs() == {7: 3}
 
 
-def test_a_running_batch_reports_its_progress(rig: BatchRig) -> None:
+def test_a_running_round_reports_its_progress(rig: RoundRig) -> None:
     seen: list[int] = []
 
     class Watched(Desk):
@@ -334,7 +334,7 @@ def test_a_running_batch_reports_its_progress(rig: BatchRig) -> None:
             seen.append(rig.runner.handled)
             return super()._do(state, request)
 
-    rig.runner = BatchRunner("desk", Watched().bound, rig.store)
+    rig.runner = RoundRunner("desk", Watched().bound, rig.store)
     assert rig.runner.handled == 0
     rig.run(*(work(P, number=number) for number in (1, 2, 3)))
     assert seen == [0, 1, 2]
@@ -344,7 +344,7 @@ def test_a_running_batch_reports_its_progress(rig: BatchRig) -> None:
     assert rig.runner.handled == 1
 
 
-def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: BatchRig) -> None:
+def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: RoundRig) -> None:
     rig.run(work(P, number=1), work(P, number=2))
     replies = rig.run(
         work(P, number=3),
@@ -368,12 +368,12 @@ def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: BatchRig
     assert rig.row(5).state == RowState.ROLLED_BACK
 
 
-def test_a_result_of_the_wrong_type_is_a_service_error(rig: BatchRig) -> None:
+def test_a_result_of_the_wrong_type_is_a_service_error(rig: RoundRig) -> None:
     class Wrong(Desk):
         def _do(self, state: State, request: Order) -> Done | Refused | NotYet:
             return Order(what="x")  # type: ignore[return-value]
 
-    rig.runner = BatchRunner("desk", Wrong().bound, rig.store)
+    rig.runner = RoundRunner("desk", Wrong().bound, rig.store)
     reply = rig.one(P)
     assert reply.status == Status.ERROR
     assert reply.message == "hold returned a Order, not a Done"
@@ -381,7 +381,7 @@ def test_a_result_of_the_wrong_type_is_a_service_error(rig: BatchRig) -> None:
 
 
 @pytest.mark.parametrize("request_", [b"\xc1", b"\xa1\xff"])
-def test_a_request_that_is_not_msgpack_is_refused_durably(rig: BatchRig, request_: bytes) -> None:
+def test_a_request_that_is_not_msgpack_is_refused_durably(rig: RoundRig, request_: bytes) -> None:
     (reply,) = rig.run(
         Work(
             Command(txn(1), "s", P, attempt=1, epoch=1, operation="hold", request=request_), "peer"
@@ -393,7 +393,7 @@ def test_a_request_that_is_not_msgpack_is_refused_durably(rig: BatchRig, request
     assert "not msgpack" in reply.message
 
 
-def test_a_cached_request_is_used_only_for_its_own_row(rig: BatchRig) -> None:
+def test_a_cached_request_is_used_only_for_its_own_row(rig: RoundRig) -> None:
     """If the row has been rewritten, its own request is decoded instead of the cached one."""
     rig.one(P)
     row = rig.row()

@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
+from raytx.actors.runtime.rounds.in_doubt import InDoubtTracker
 
 KEY = ("t1", "reserve")
 

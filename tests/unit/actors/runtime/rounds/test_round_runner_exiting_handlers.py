@@ -12,9 +12,9 @@ from typing import Any, NoReturn
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallThread
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -122,7 +122,7 @@ def test_a_handler_that_exits_fails_only_its_own_step(
     tools = Tools()
     create_store(tmp_path / "tools.sqlite", tools.name)
     store = Store(SqliteServiceTables(tmp_path / "tools.sqlite", "tools", "run"))
-    runner = BatchRunner("tools", tools.bound, store)
+    runner = RoundRunner("tools", tools.bound, store)
     begins = Kind.PERFORM if kind is Kind.PERFORM else Kind.PREPARE
     operation = "tell" if kind is Kind.PERFORM else "use"
     works = [
@@ -135,7 +135,7 @@ def test_a_handler_that_exits_fails_only_its_own_step(
     failed, done = (one.reply for one in runner.run(works, Retention(), 1))
     assert failed.status == Status.ERROR
     assert failed.code == "E_SERVICE_ERROR"
-    assert "test_batch_exiting_handlers.py" in failed.message
+    assert "test_round_runner_exiting_handlers.py" in failed.message
     assert done.status in (Status.YES, Status.ACK)
     store.close()
 

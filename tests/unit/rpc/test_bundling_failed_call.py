@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from raytx.errors import IndefiniteError
-from raytx.rpc import batching
+from raytx.rpc import bundling
 
 
-class Scripted(batching.Channel):
+class Scripted(bundling.Channel):
     """Acts as both port and channel; the test answers each call with a session name."""
 
     key = str
@@ -39,9 +39,9 @@ class Scripted(batching.Channel):
 async def test_the_operations_of_a_failed_call_go_to_a_successor_that_answers_the_probe(
     monkeypatch,
 ):
-    monkeypatch.setattr(batching, "PROBE_S", 0)
+    monkeypatch.setattr(bundling, "PROBE_S", 0)
     server = Scripted()
-    client = batching.BatchingClient(server, server)
+    client = bundling.BundlingClient(server, server)
     client.send(["a", "b"])
     _, first = await server.calls.get()
     first.set_exception(IndefiniteError("E_UNREACHABLE", "lost"))

@@ -1,9 +1,9 @@
-"""The whole table of the decision whether a batch is synced."""
+"""The whole table of the decision whether a round is synced."""
 
 from functools import partial
 from itertools import product
 
-from raytx.actors.runtime.batches.unsynced import ending_of
+from raytx.actors.runtime.rounds.unsynced import ending_of
 
 # may_skip, writes, promises, only_carries; "-" stands for both values.
 TABLE = {
@@ -16,7 +16,7 @@ TABLE = {
 }
 
 
-def test_every_batch_has_the_ending_of_exactly_one_row():
+def test_every_round_has_the_ending_of_exactly_one_row():
     for bits in product("01", repeat=4):
         (row,) = (
             one for one in TABLE if all(a in ("-", b) for a, b in zip(one, bits, strict=True))
@@ -26,7 +26,7 @@ def test_every_batch_has_the_ending_of_exactly_one_row():
         assert found.name == TABLE[row], bits
 
 
-def test_commits_at_a_provider_start_without_the_store_unless_the_batch_writes():
+def test_commits_at_a_provider_start_without_the_store_unless_the_round_writes():
     ending = partial(ending_of, may_skip=False, only_carries=False, only_calls=True)
     assert ending(writes=False, promises=False).name == "NOTHING"
     assert ending(writes=True, promises=False).name == "COMMIT_SYNCED"

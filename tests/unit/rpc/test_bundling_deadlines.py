@@ -3,7 +3,7 @@
 import asyncio
 
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
-from raytx.rpc.batching import Deadlines
+from raytx.rpc.bundling import Deadlines
 
 
 def expiries(script) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""Which batches of a serializable service skip their sync, and how their loss is repaired.
+"""Which rounds of a serializable service skip their sync, and how their loss is repaired.
 
 A carried vote needs no sync, because the log stores it with the decision. The log or a stored lock
 row thus has the writes of every commit, so a commit can be applied before it is durable. Its reply
@@ -21,19 +21,19 @@ from raytx.errors import InvariantViolation
 from raytx.wire.ids import began_ms_of
 from raytx.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Position, Reply, Status
 
-# A larger batch is synced at once, because repeating its messages would cost more than the sync.
+# A larger round is synced at once, because repeating its messages would cost more than the sync.
 UNSYNCED_MESSAGES_MAX: Final = 16
 _PREPARE = Kind.PREPARE
 _ROLLBACK = Kind.ROLLBACK
 
 
 class Ending(Enum):
-    """What a batch does in its store before its replies leave."""
+    """What a round does in its store before its replies leave."""
 
     NOTHING = auto()
     # Check that this process still owns the store, because the replies come from its caches.
     CONFIRM = auto()
-    # Also sync earlier commits, whose ledger rows this batch acknowledges.
+    # Also sync earlier commits, whose ledger rows this round acknowledges.
     SYNC = auto()
     COMMIT_UNSYNCED = auto()
     COMMIT_SYNCED = auto()
@@ -42,11 +42,11 @@ class Ending(Enum):
 def ending_of(
     *, may_skip: bool, writes: bool, promises: bool, only_carries: bool, only_calls: bool = False
 ) -> Ending:
-    """Decide whether a batch is synced.
+    """Decide whether a round is synced.
 
     Args:
         may_skip: the result of `may_skip_sync`; always false for a compensating service.
-        writes: whether the batch changes ledger rows or the retention.
+        writes: whether the round changes ledger rows or the retention.
         promises: whether it stores a vote, a hold or an epoch, none of which a redo restores.
         only_carries: whether all replies are carried votes, which the log itself fences.
         only_calls: whether it has no replies, and only starts commits at a provider. Those rest on
@@ -64,7 +64,7 @@ def ending_of(
 
 
 def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
-    """Whether a batch has only a few commits and final rollbacks, which will all be repeated."""
+    """Whether a round has only a few commits and final rollbacks, which will all be repeated."""
     finishing = 0
     for command in commands:
         if command.kind is _PREPARE or _is_release(command):
@@ -78,14 +78,14 @@ def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
 
 
 def asks_for_few_votes(commands: Collection[Command]) -> bool:
-    """Whether a batch has only a few prepares, and their votes will be carried."""
+    """Whether a round has only a few prepares, and their votes will be carried."""
     return len(commands) <= UNSYNCED_MESSAGES_MAX and all(
         command.kind is _PREPARE and not command.stores_vote for command in commands
     )
 
 
 def expects_sync(commands: Iterable[Command]) -> bool:
-    """Forecast from its messages alone whether a serializable service's batch will sync."""
+    """Forecast from its messages alone whether a serializable service's round will sync."""
     return any(
         command.stores_vote if command.kind is _PREPARE else not command.locks.may_skip_sync
         for command in commands

@@ -1,4 +1,4 @@
-"""Runs a batch of messages against a service, as one local transaction of its database.
+"""Runs a round of messages against a service, as one local transaction of its database.
 
 The ledger determines what each message does. Handlers run one at a time in the calling thread. This
 module does not use Ray, read a clock or wait.
@@ -14,17 +14,9 @@ from typing import Any, ClassVar, Final
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.service_batch import ServiceBatch
-from raytx.actors.runtime.batches.unsynced import (
-    Ending,
-    asks_for_few_votes,
-    ending_of,
-    may_skip_sync,
-    not_yet_durable,
-)
 from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.handler_state.holds import Holds
-from raytx.actors.runtime.handler_state.state import BatchState, OperationState, QueryState
+from raytx.actors.runtime.handler_state.state import OperationState, QueryState, RoundState
 from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
     encode_result,
@@ -39,6 +31,14 @@ from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import crash_mark_of
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.views import UndoLog
+from raytx.actors.runtime.rounds.service_round import ServiceRound
+from raytx.actors.runtime.rounds.unsynced import (
+    Ending,
+    asks_for_few_votes,
+    ending_of,
+    may_skip_sync,
+    not_yet_durable,
+)
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.ledger import (
     Action,
@@ -62,7 +62,7 @@ from raytx.app_code.handler_log import in_step
 from raytx.definitions.no_result import ChildReport
 from raytx.errors import ErrorCode, RaytxError
 from raytx.limits import clipped
-from raytx.rpc.batching import BATCH_MAX
+from raytx.rpc.bundling import BUNDLE_MAX
 from raytx.shared_policy import late_requests
 from raytx.shared_policy.services import stores_misfit
 from raytx.storage.tables import StoreFullError
@@ -84,17 +84,17 @@ _COMMITS = (Ending.COMMIT_UNSYNCED, Ending.COMMIT_SYNCED)
 _key_of = attrgetter("command.transaction", "command.step")
 
 
-def run_batch(
-    runner: BatchRunner, store: Store, works: Sequence[Work], retention: Retention, now_ms: int
+def run_round(
+    runner: RoundRunner, store: Store, works: Sequence[Work], retention: Retention, now_ms: int
 ) -> list[Handled]:
-    """Run a batch, even if the disk is full.
+    """Run a round, even if the disk is full.
 
-    If the disk is full, the batch runs again using reserved disk space. Commits and rollbacks then
+    If the disk is full, the round runs again using reserved disk space. Commits and rollbacks then
     proceed, but new work is refused.
 
     Raises:
         StoreError: the outcome is unknown, or the reserved space is used up; the process must exit.
-        SupersededError, DefiniteError: see `BatchRunner.run`.
+        SupersededError, DefiniteError: see `RoundRunner.run`.
     """
     admitting = store.tables.has_room(now_ms)
     try:
@@ -123,15 +123,15 @@ def why_no_snapshots(operations: Mapping[str, Operation]) -> str:
     )
 
 
-class BatchRunner:
-    """Runs the batches of one service; used from one thread.
+class RoundRunner:
+    """Runs the rounds of one service; used from one thread.
 
     The actor sets `quarantine` if the service has crashed before, and `undo` while snapshots are
     being taken. It sets `announced` to the epochs that the shards have announced. Only a
     serializable service has `locks`.
     """
 
-    batch_max = BATCH_MAX
+    batch_max = BUNDLE_MAX
     locks: LockTable | None = None
 
     def __init__(
@@ -149,9 +149,9 @@ class BatchRunner:
         self.quarantine: Quarantine | None = None
         self.undo: UndoLog | None = None
         self.announced: Mapping[int, int] = {}
-        self._state_of: Callable[[BatchState], OperationState] = OperationState
+        self._state_of: Callable[[RoundState], OperationState] = OperationState
         self._outcomes: list[Handled] = []
-        # See `ServiceBatch.undone`; of the latest batch.
+        # See `ServiceRound.undone`; of the latest round.
         self.undone: list[Command] = []
         # Each prepared step's row, request (None if a handler may have changed it) and result.
         self._prepared: LruCache[Key, tuple[Row, BaseModel | None, BaseModel | None] | None]
@@ -159,17 +159,17 @@ class BatchRunner:
 
     @property
     def handled(self) -> int:
-        """The number of finished messages in the latest batch. Any thread may read this number."""
+        """The number of finished messages in the latest round. Any thread may read this number."""
         return len(self._outcomes)
 
     def run(
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Handled]:
-        """Handle a batch, make its effects durable, and return an outcome for each message.
+        """Handle a round, make its effects durable, and return an outcome for each message.
 
         Commits and rollbacks run first, but the messages of one step keep their order. `now_ms` is
         Unix time. `admitting` is False when the disk is full. Prepares are then refused, and
-        performs are retried later. A batch that skips its sync answers APPLIED; see `unsynced`.
+        performs are retried later. A round that skips its sync answers APPLIED; see `unsynced`.
 
         Raises:
             SupersededError: another process owns the store; nothing was done.
@@ -180,35 +180,39 @@ class BatchRunner:
         tables = self._store.tables
         commands = [work.command for work in works]
         may_skip = self.locks is not None and may_skip_sync(commands, self.locks)
-        # Carried votes write nothing, so such a batch begins its transaction only if it needs one.
+        # Carried votes write nothing, so such a round begins its transaction only if it needs one.
         begins_late = may_skip and asks_for_few_votes(commands) and self._store.has(retention)
         if not begins_late:
             self._store.begin()
         try:
             retained = not begins_late and self._store.retain(retention)
-            outcomes, batch = self._run(works, now_ms, self._runs if admitting else _RUNS_DISK_FULL)
+            outcomes, this_round = self._run(
+                works, now_ms, self._runs if admitting else _RUNS_DISK_FULL
+            )
             epochs = self.fence.take_raised()
             if self.undo is not None:
-                self.undo.add(batch.before(self._store), now_ms)
+                self.undo.add(this_round.before(self._store), now_ms)
             ending = ending_of(
                 may_skip=may_skip,
-                writes=retained or bool(batch.changed) or bool(batch.late_rollbacks),
+                writes=retained or bool(this_round.changed) or bool(this_round.late_rollbacks),
                 # A lock row that changes without its ledger row belongs to a vote or a hold.
-                promises=bool(epochs or batch.stored_locks.keys() - batch.changed.keys()),
+                promises=bool(epochs or this_round.stored_locks.keys() - this_round.changed.keys()),
                 only_carries=all(map(_is_carried, outcomes)),
                 only_calls=bool(outcomes) and all(map(_calls_to_commit, outcomes)),
             )
             if begins_late and ending is not _NOTHING:
                 self._store.begin()
             if ending in _COMMITS:
-                self._store.change_late_rollbacks(batch.late_rollbacks)
-                self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)
+                self._store.change_late_rollbacks(this_round.late_rollbacks)
+                self._store.write(
+                    this_round.changed, this_round.loaded, this_round.state.writes, epochs
+                )
         except BaseException:
             self._store.rollback()
             raise
         if ending in _COMMITS:
             self._store.commit(
-                batch.changed, batch.state.writes, sync=ending is Ending.COMMIT_SYNCED
+                this_round.changed, this_round.state.writes, sync=ending is Ending.COMMIT_SYNCED
             )
         else:
             self._store.rollback()
@@ -257,30 +261,30 @@ class BatchRunner:
         refuse_other_kind(self._service, unapplied, "SerializableService", "Service")
 
     def reload(self) -> None:
-        """Reload the stored epochs, so that the retry of a failed batch stores its own again."""
+        """Reload the stored epochs, so that the retry of a failed round stores its own again."""
         self.fence = Fence(self._store.epochs())
 
     def _run(
         self, works: list[Work], now_ms: int, runs: Runs
-    ) -> tuple[list[Handled], ServiceBatch]:
+    ) -> tuple[list[Handled], ServiceRound]:
         admitted, outcomes = self._admit(works)
         self._outcomes = outcomes
-        batch = ServiceBatch(self._store, set(map(_key_of, admitted)), now_ms)
-        self.undone = batch.undone
+        this_round = ServiceRound(self._store, set(map(_key_of, admitted)), now_ms)
+        self.undone = this_round.undone
         if self._store.tables.is_remote:
-            self._store.expect(_requests(admitted, batch.loaded))
+            self._store.expect(_requests(admitted, this_round.loaded))
         queries = []
         if StepKind.QUERY in map(kind_of, {work.command.operation for work in admitted}):
             queries = [work for work in admitted if work.command.step_kind is StepKind.QUERY]
             admitted = [work for work in admitted if work.command.step_kind is not StepKind.QUERY]
-        self._handle_all(finish_first(admitted), batch, runs)
-        outcomes += (Handled(work, self._handle_query(work, batch)) for work in queries)
-        if batch.waiting:
-            outcomes[:] = [_with_call(outcome, batch.waiting) for outcome in outcomes]
-        return outcomes, batch
+        self._handle_all(finish_first(admitted), this_round, runs)
+        outcomes += (Handled(work, self._handle_query(work, this_round)) for work in queries)
+        if this_round.waiting:
+            outcomes[:] = [_with_call(outcome, this_round.waiting) for outcome in outcomes]
+        return outcomes, this_round
 
-    def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
-        self._outcomes.extend(Handled(work, self._handle(work, batch, runs)) for work in works)
+    def _handle_all(self, works: list[Work], this_round: ServiceRound, runs: Runs) -> None:
+        self._outcomes.extend(Handled(work, self._handle(work, this_round, runs)) for work in works)
 
     def _admit(self, works: list[Work]) -> tuple[list[Work], list[Handled]]:
         """Reject outdated messages. All epochs are read first, so their order does not matter."""
@@ -312,10 +316,10 @@ class BatchRunner:
                 outcomes.append(Handled(work, ledger.fenced(work.command)))
         return admitted, outcomes
 
-    def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
+    def _handle(self, work: Work, this_round: ServiceRound, runs: Runs) -> Reply | None:
         command = work.command
         key = (command.transaction, command.step)
-        row = batch.changed.get(key) or batch.loaded.get(key)
+        row = this_round.changed.get(key) or this_round.loaded.get(key)
         retention = self._store.retention
         action = decide(row, command, watermark_ms=retention.watermark_ms, exempt=retention.exempt)
         if work.answer is not UNASKED and action is Action.RETRY_AWAKE:
@@ -323,16 +327,16 @@ class BatchRunner:
             action = Action.RUN_PERFORM
         run = runs.get(action)
         if work.is_late_rollback:
-            run = BatchRunner._rollback_again
+            run = RoundRunner._rollback_again
         if run is None:
-            return self._answer_from_row(action, work, row, batch, runs)
+            return self._answer_from_row(action, work, row, this_round, runs)
         if row is not None and command.kind is not _PREPARE and row.step_kind is StepKind.PIVOT:
             # There is nothing to commit or undo, even if a deploy has removed the handler.
-            return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
+            return this_round.acknowledge(command, ledger.finished(row, command, this_round.now_ms))
         try:
             if self.quarantine is not None and self._runs_app_code(action, command, row):
                 run = _unless_quarantined(self.quarantine, run)
-            return self._context_of(command, batch).run(run, self, work, row, batch)
+            return self._context_of(command, this_round).run(run, self, work, row, this_round)
         except _NoOperationError as error:
             return ledger.answer(
                 work.command,
@@ -343,25 +347,25 @@ class BatchRunner:
             )
         except RefusedRequest as error:
             # The result cannot be stored, and a retry would produce the same result.
-            return self._refuse(command, batch, *error.args)
+            return self._refuse(command, this_round, *error.args)
         except BaseException as error:
-            # A failing operation must not stop the rest of its batch.
+            # A failing operation must not stop the rest of its round.
             if is_fatal(error):
                 raise
             return self._error_reply(work, error)
 
-    def _handle_query(self, work: Work, batch: ServiceBatch) -> Reply | None:
+    def _handle_query(self, work: Work, this_round: ServiceRound) -> Reply | None:
         """Answer a query step, which has no ledger row. With None, its provider is called first."""
         command = work.command
         if command.kind is not _PREPARE:
             return ledger.answer(command, Status.ACK)
         if work.answer is NOT_CALLED:
             return ledger.answer(command, Status.NO, ErrorCode.LATE_PREPARE, "it was given up")
-        run: _Run = BatchRunner._query
+        run: _Run = RoundRunner._query
         if self.quarantine is not None:
             run = _unless_quarantined(self.quarantine, run)
         try:
-            return self._context_of(command, batch).run(run, self, work, None, batch)
+            return self._context_of(command, this_round).run(run, self, work, None, this_round)
         except RefusedRequest as error:
             return ledger.answer(command, Status.NO, *error.args)
         except BaseException as error:
@@ -369,10 +373,10 @@ class BatchRunner:
                 raise
             return self._error_reply(work, error)
 
-    def _context_of(self, command: Command, batch: ServiceBatch) -> Context:
-        return in_step(batch.new_context(), command.transaction, self._service, command.step)
+    def _context_of(self, command: Command, this_round: ServiceRound) -> Context:
+        return in_step(this_round.new_context(), command.transaction, self._service, command.step)
 
-    def _query(self, work: Work, _row: Row | None, _batch: ServiceBatch) -> Reply | None:
+    def _query(self, work: Work, _row: Row | None, _round: ServiceRound) -> Reply | None:
         command = work.command
         operation, request = self._read(command, accepted=work.answer is not UNASKED)
         if operation.is_async and work.answer is UNASKED:
@@ -397,7 +401,7 @@ class BatchRunner:
         return self._failed(work, error)
 
     def _answer_from_row(
-        self, action: Action, work: Work, row: Row | None, batch: ServiceBatch, runs: Runs
+        self, action: Action, work: Work, row: Row | None, this_round: ServiceRound, runs: Runs
     ) -> Reply | None:
         """Answer without a handler, unless a prepare differs from its row only by new fields."""
         command = work.command
@@ -406,12 +410,12 @@ class BatchRunner:
             and row is not None
             and row.request != command.request
             and (operation := self.operations.get(command.operation))
-            and batch.new_context().run(
+            and this_round.new_context().run(
                 extends, operation.request_codec, command.request, row.request
             )
         ):
             resent = replace(work, command=replace(command, request=row.request))
-            return self._handle(resent, batch, runs)
+            return self._handle(resent, this_round, runs)
         return reply_for(action, row, command)
 
     def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
@@ -420,7 +424,7 @@ class BatchRunner:
             return row.state is RowState.PREPARED and not self._operation_of(row).is_async
         return action is not Action.TOMBSTONE
 
-    def _prepare(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+    def _prepare(self, work: Work, row: Row | None, this_round: ServiceRound) -> Reply | None:
         command = work.command
         try:
             operation, request = self._read(command, accepted=row is not None)
@@ -430,49 +434,49 @@ class BatchRunner:
             # hold would then never be undone.
             if row is not None:
                 raise _NoOperationError(message) from None
-            return self._refuse(command, batch, code, message)
+            return self._refuse(command, this_round, code, message)
         if command.call.found_result:
             work = replace(work, answer=operation.read_result(command.call.found_result))
         if operation.asks and work.answer is UNASKED:
-            return self._call_first(work, operation, row, batch)
+            return self._call_first(work, operation, row, this_round)
         if operation.is_async:
-            return _vote_outside(work, operation, row, batch)
-        state = self._state_of(batch.state)
+            return _vote_outside(work, operation, row, this_round)
+        state = self._state_of(this_round.state)
         result, encoded, decoded = run_handler(operation, command, state, request, work.answer)
         if encoded is None:
             if isinstance(result, NotYet):
                 return _not_yet(command, result)
-            return batch.vote(
-                command, ledger.refused(command, result.code, result.message, batch.now_ms)
+            return this_round.vote(
+                command, ledger.refused(command, result.code, result.message, this_round.now_ms)
             )
-        row = ledger.prepared(command, encoded, batch.now_ms, row)
+        row = ledger.prepared(command, encoded, this_round.now_ms, row)
         self._prepared.put(
             (row.transaction, row.step),
             (row, request if operation.request_is_frozen else None, decoded),
         )
-        return batch.vote(command, row)
+        return this_round.vote(command, row)
 
-    def _prepare_again(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+    def _prepare_again(self, work: Work, row: Row | None, this_round: ServiceRound) -> Reply | None:
         """Prepare a step for which an external call may have been made."""
         assert row is not None
         self._calling_operation_of(row)
-        return self._prepare(work, row, batch)
+        return self._prepare(work, row, this_round)
 
     def _call_first(
-        self, work: Work, operation: Operation, row: Row | None, batch: ServiceBatch
+        self, work: Work, operation: Operation, row: Row | None, this_round: ServiceRound
     ) -> Reply | None:
         """Write the ASKED row before a call, or delay the prepare while the breaker is open."""
         command = work.command
         if row is None and operation.calls_outside:
             if operation.is_async and self._provider and not self._provider.may_begin():
                 return _delayed(command, self._provider)
-            batch.put(ledger.asked(command, batch.now_ms))
-            batch.wait(replace(work, is_only=True))
-        elif row is not None and _key_of(work) not in batch.waiting:
-            batch.wait(replace(work, asked_ms=row.prepared_ms))
+            this_round.put(ledger.asked(command, this_round.now_ms))
+            this_round.wait(replace(work, is_only=True))
+        elif row is not None and _key_of(work) not in this_round.waiting:
+            this_round.wait(replace(work, asked_ms=row.prepared_ms))
         return None
 
-    def _perform(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
+    def _perform(self, work: Work, _row: Row | None, this_round: ServiceRound) -> Reply | None:
         command = work.command
         try:
             operation, request = self._read(command, accepted=work.answer is not UNASKED)
@@ -480,26 +484,30 @@ class BatchRunner:
             return ledger.answer(command, Status.NO, *error.args)
         if operation.asks and work.answer is UNASKED:
             return None
-        state = self._state_of(batch.state)
+        state = self._state_of(this_round.state)
         result, encoded, _ = run_handler(operation, command, state, request, work.answer)
         if encoded is not None:
-            return batch.acknowledge(command, ledger.performed(command, encoded, batch.now_ms))
+            return this_round.acknowledge(
+                command, ledger.performed(command, encoded, this_round.now_ms)
+            )
         if isinstance(result, NotYet):
             return _not_yet(command, result)
         return ledger.answer(command, Status.NO, result.code, result.message)
 
-    def _finish(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+    def _finish(self, work: Work, row: Row | None, this_round: ServiceRound) -> Reply | None:
         assert row is not None
         assert row.state is RowState.PREPARED, row.state
         operation = self._operation_of(row)
         if operation.is_async:
-            return self._finish_outside(work, row, batch)
-        state = self._state_of(batch.state)
+            return self._finish_outside(work, row, this_round)
+        state = self._state_of(this_round.state)
         operation.finish(work.command, state, *self._request_and_result(operation, row))
         state.merge()
-        return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
+        return this_round.acknowledge(
+            work.command, ledger.finished(row, work.command, this_round.now_ms)
+        )
 
-    def _finish_outside(self, work: Work, row: Row, batch: ServiceBatch) -> Reply | None:
+    def _finish_outside(self, work: Work, row: Row, this_round: ServiceRound) -> Reply | None:
         """Commit or roll back by calling an `async def` handler, then update the row.
 
         If an operator has resolved the step, the handler is not called, because the operator has
@@ -512,7 +520,7 @@ class BatchRunner:
             if work.answer is UNASKED or (work.call and work.call.kind is _PREPARE):
                 call = ledger.call_of(row, command, command.kind)
                 result = row.result if row.state is RowState.PREPARED else None
-                batch.wait(replace(work, answer=UNASKED, call=call, result=result))
+                this_round.wait(replace(work, answer=UNASKED, call=call, result=result))
                 return None
             if isinstance(work.answer, Refused):
                 return ledger.answer(command, Status.NO, work.answer.code, work.answer.message)
@@ -520,11 +528,13 @@ class BatchRunner:
                 return _not_yet(command, work.answer)
             if work.may_arrive_late:
                 call_ms_max = self._operation_of(row).call_ms_max
-                first = late_requests.first_repeat(batch.now_ms, call_ms_max)
-                batch.late_rollbacks[row.transaction, row.step] = first
-        return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
+                first = late_requests.first_repeat(this_round.now_ms, call_ms_max)
+                this_round.late_rollbacks[row.transaction, row.step] = first
+        return this_round.acknowledge(command, ledger.finished(row, command, this_round.now_ms))
 
-    def _rollback_again(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+    def _rollback_again(
+        self, work: Work, row: Row | None, this_round: ServiceRound
+    ) -> Reply | None:
         """Repeat the rollback of a finished step, whose prepare may have arrived since."""
         command = work.command
         key = (command.transaction, command.step)
@@ -533,19 +543,21 @@ class BatchRunner:
             return ledger.ack(command, row)
         row = self._store.unerased.get(key, row)
         if row is None or row.request == ERASED or command.resolved:
-            batch.late_rollbacks[key] = None
+            this_round.late_rollbacks[key] = None
             return ledger.ack(command, row)
         operation = self._operation_of(row)
         if not operation.may_arrive_late:
             raise _NoOperationError(f"rollback_{row.operation} no longer accepts None")
         if work.answer is UNASKED:
-            batch.wait(replace(work, call=ledger.call_of(row, command, Kind.ROLLBACK)))
+            this_round.wait(replace(work, call=ledger.call_of(row, command, Kind.ROLLBACK)))
             return None
-        following = late_requests.next_repeat(repeat, batch.now_ms, operation.call_ms_max)
-        batch.late_rollbacks[key] = following
+        following = late_requests.next_repeat(repeat, this_round.now_ms, operation.call_ms_max)
+        this_round.late_rollbacks[key] = following
         return ledger.ack(command, row)
 
-    def _rollback_asked(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+    def _rollback_asked(
+        self, work: Work, row: Row | None, this_round: ServiceRound
+    ) -> Reply | None:
         """Roll back a prepare for which `ask_x` may have had an external effect.
 
         `ask_x` is called again to find out what happened. The prepare and rollback handlers then
@@ -557,23 +569,23 @@ class BatchRunner:
         assert row is not None
         command = work.command
         if self._is_done_by_hand(command, row) or work.answer is NOT_CALLED:
-            return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
+            return this_round.acknowledge(command, ledger.finished(row, command, this_round.now_ms))
         operation = self._calling_operation_of(row)
         if operation.is_async and not operation.needs_result:
-            return self._finish_outside(work, row, batch)
+            return self._finish_outside(work, row, this_round)
         call = ledger.call_of(row, command)
         if work.answer is UNASKED:
-            batch.wait(replace(work, call=call, asked_ms=row.prepared_ms))
+            this_round.wait(replace(work, call=call, asked_ms=row.prepared_ms))
             return None
-        return self._rollback_answered(work, operation, row, batch)
+        return self._rollback_answered(work, operation, row, this_round)
 
     def _rollback_answered(
-        self, work: Work, operation: Operation, row: Row, batch: ServiceBatch
+        self, work: Work, operation: Operation, row: Row, this_round: ServiceRound
     ) -> Reply | None:
         """Continue the rollback of an ASKED row with the answer of the repeated call."""
         command = work.command
         call = ledger.call_of(row, command)
-        state = self._state_of(batch.state)
+        state = self._state_of(this_round.state)
         request = operation.read_stored_request(row.request)
         result = operation.start(call, state, request, work.answer)
         if isinstance(result, NotYet):
@@ -582,24 +594,26 @@ class BatchRunner:
             wait_ms = result.retry_after_ms
             return ledger.answer(command, Status.NOT_YET, code, message, retry_after_ms=wait_ms)
         if isinstance(result, Refused):
-            return batch.acknowledge(
-                command, ledger.refused(call, result.code, result.message, batch.now_ms)
+            return this_round.acknowledge(
+                command, ledger.refused(call, result.code, result.message, this_round.now_ms)
             )
         if operation.is_async:
             # Store the result, so that no prepare follows the first call of the rollback.
-            row = ledger.prepared(call, encode_result(operation, result)[0], batch.now_ms, row)
-            batch.put(row)
-            return self._finish_outside(work, row, batch)
+            row = ledger.prepared(call, encode_result(operation, result)[0], this_round.now_ms, row)
+            this_round.put(row)
+            return self._finish_outside(work, row, this_round)
         try:
             encoded, decoded = encode_result(operation, result)
         except RefusedRequest:
             # The row is rolled back immediately, so its result is never read.
             encoded = b""
             decoded = None
-        prepared = ledger.prepared(call, encoded, batch.now_ms)
+        prepared = ledger.prepared(call, encoded, this_round.now_ms)
         operation.finish(command, state, request, result if decoded is None else decoded)
         state.merge()
-        return batch.acknowledge(command, ledger.finished(prepared, command, batch.now_ms))
+        return this_round.acknowledge(
+            command, ledger.finished(prepared, command, this_round.now_ms)
+        )
 
     def _is_done_by_hand(self, command: Command, row: Row) -> bool:
         operation = self.operations.get(row.operation) if command.resolved else None
@@ -638,10 +652,12 @@ class BatchRunner:
             result or operation.read_result(row.result)
         )
 
-    def _leave_tombstone(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply:
-        return batch.acknowledge(work.command, ledger.tombstone(work.command, batch.now_ms))
+    def _leave_tombstone(self, work: Work, _row: Row | None, this_round: ServiceRound) -> Reply:
+        return this_round.acknowledge(
+            work.command, ledger.tombstone(work.command, this_round.now_ms)
+        )
 
-    def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: ServiceBatch) -> Reply:
+    def _refuse_disk_full(self, work: Work, _row: Row | None, _round: ServiceRound) -> Reply:
         """Refuse new work. The step holds nothing, and there is no space for its ledger row."""
         status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
         message = f"the disk of service {self._service!r} is full: free some space"
@@ -659,13 +675,15 @@ class BatchRunner:
             raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
         return operation, read_request(operation, command, accepted=accepted)
 
-    def _refuse(self, command: Command, batch: ServiceBatch, code: str, message: str) -> Reply:
+    def _refuse(self, command: Command, this_round: ServiceRound, code: str, message: str) -> Reply:
         """Refuse a request or result that does not fit the service's code."""
         key = (command.transaction, command.step)
         # Replace an ASKED row, because its external effect has been undone.
-        has_row = key in batch.changed or key in batch.loaded
+        has_row = key in this_round.changed or key in this_round.loaded
         if command.kind is Kind.PREPARE and (has_row or stores_misfit(command, code)):
-            return batch.vote(command, ledger.refused(command, code, message, batch.now_ms))
+            return this_round.vote(
+                command, ledger.refused(command, code, message, this_round.now_ms)
+            )
         return ledger.answer(command, Status.NO, code, message)
 
     def _failed(self, work: Work, error: BaseException) -> Reply:
@@ -691,15 +709,15 @@ class _NoOperationError(Exception):
     """The message is retried, because a later deployment may add the missing operation."""
 
 
-# The first argument is the `BatchRunner`.
-_Run = Callable[[Any, Work, "Row | None", ServiceBatch], "Reply | None"]
+# The first argument is the `RoundRunner`.
+_Run = Callable[[Any, Work, "Row | None", ServiceRound], "Reply | None"]
 Runs = Mapping[Action, _Run]
 # The methods that run while the disk is full.
 _RUNS_DISK_FULL: Final[Runs] = {
-    **BatchRunner._runs,  # noqa: SLF001 - the table of this class's own methods
-    Action.RUN_PREPARE: BatchRunner._refuse_disk_full,  # noqa: SLF001
-    Action.ASK_AGAIN: BatchRunner._refuse_disk_full,  # noqa: SLF001
-    Action.RUN_PERFORM: BatchRunner._refuse_disk_full,  # noqa: SLF001
+    **RoundRunner._runs,  # noqa: SLF001 - the table of this class's own methods
+    Action.RUN_PREPARE: RoundRunner._refuse_disk_full,  # noqa: SLF001
+    Action.ASK_AGAIN: RoundRunner._refuse_disk_full,  # noqa: SLF001
+    Action.RUN_PERFORM: RoundRunner._refuse_disk_full,  # noqa: SLF001
 }
 
 
@@ -713,12 +731,12 @@ def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
     """
 
     def guarded(
-        runner: BatchRunner, work: Work, row: Row | None, batch: ServiceBatch
+        runner: RoundRunner, work: Work, row: Row | None, this_round: ServiceRound
     ) -> Reply | None:
         mark = crash_mark_of(work.command)
         if why := quarantine.refusal(mark):
             return ledger.answer(work.command, Status.NO, ErrorCode.QUARANTINED, why)
-        return quarantine.run(MarkSlot.BATCHES, mark, run, runner, work, row, batch)
+        return quarantine.run(MarkSlot.ROUNDS, mark, run, runner, work, row, this_round)
 
     return guarded
 
@@ -747,7 +765,9 @@ def _with_call(outcome: Handled, waiting: Mapping[Key, Work]) -> Handled:
     return Handled(replace(found, command=command, peer=peer), None)
 
 
-def _vote_outside(work: Work, operation: Operation, row: Row | None, batch: ServiceBatch) -> Reply:
+def _vote_outside(
+    work: Work, operation: Operation, row: Row | None, this_round: ServiceRound
+) -> Reply:
     """Turn the return value of an `async def prepare_x` into a vote.
 
     A no vote leaves the row ASKED if there may be an external effect, so that the rollback undoes
@@ -762,14 +782,14 @@ def _vote_outside(work: Work, operation: Operation, row: Row | None, batch: Serv
         # So is one that leaves a rollback without the result that it needs.
         if not (work.is_only or operation.kind is StepKind.PIVOT or operation.needs_result):
             return ledger.answer(command, Status.NO, result.code, result.message)
-        return batch.vote(
-            command, ledger.refused(command, result.code, result.message, batch.now_ms)
+        return this_round.vote(
+            command, ledger.refused(command, result.code, result.message, this_round.now_ms)
         )
     try:
         encoded, _ = encode_result(operation, result)
     except RefusedRequest as error:
         return ledger.answer(command, Status.NO, *error.args)
-    return batch.vote(command, ledger.prepared(command, encoded, batch.now_ms, row))
+    return this_round.vote(command, ledger.prepared(command, encoded, this_round.now_ms, row))
 
 
 def _delayed(command: Command, provider: Provider) -> Reply:

@@ -3,7 +3,7 @@
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
@@ -46,10 +46,10 @@ class Running:
     def __init__(self, journal):
         self.tables = CountingTables(journal)
         self.store = Store(self.tables)
-        self.runner = BatchRunner("tally", Tally().bound, self.store)
+        self.runner = RoundRunner("tally", Tally().bound, self.store)
 
     def send(self, kind, steps):
-        """Send each step in a batch of its own, as a saga with sequential steps does."""
+        """Send each step in a round of its own, as a saga with sequential steps does."""
         commands = [
             Command(
                 make_id(1_000, 3, 1, 1),

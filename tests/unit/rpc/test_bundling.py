@@ -1,4 +1,4 @@
-"""Batching client and server, connected to each other and to ports that fail."""
+"""Bundling client and server, connected to each other and to ports that fail."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raytx.errors import IndefiniteError
-from raytx.rpc import batching
-from raytx.rpc.batching import BatchingClient, BatchingServer, Channel
+from raytx.rpc import bundling
+from raytx.rpc.bundling import BundlingClient, BundlingServer, Channel
 from unit.waiting import async_until, in_virtual_time
 
 
@@ -21,7 +21,7 @@ class Port:
     """Passes operations to a server without encoding them, or fails while `down` is set."""
 
     def __init__(self) -> None:
-        self.responder: BatchingServer[Op] = BatchingServer()
+        self.responder: BundlingServer[Op] = BundlingServer()
         self.calls: list[list[Op]] = []
         self.down = False
         self.arrived = asyncio.Event()
@@ -69,10 +69,10 @@ class OpChannel(Channel[Op, Op]):
 
 def caller_of(
     port: Port, delivered: list[Op], lost: list[IndefiniteError] | None = None, **overrides
-) -> BatchingClient[Op, Op]:
+) -> BundlingClient[Op, Op]:
     channel = OpChannel(delivered, [] if lost is None else lost)
     vars(channel).update(overrides)
-    return BatchingClient(port, channel)
+    return BundlingClient(port, channel)
 
 
 @in_virtual_time
@@ -113,7 +113,7 @@ async def test_accumulated_operations_are_sent_if_the_current_call_is_slow() -> 
 async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arrived(
     monkeypatch,
 ) -> None:
-    monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
+    monkeypatch.setattr(bundling, "GATHER_S_MIN", 60)
     port = Port()
     delivered = []
     caller = caller_of(port, delivered, gather_s_max=60)
@@ -134,9 +134,9 @@ async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arri
 
 
 @in_virtual_time
-async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "BATCH_MAX", 2)
-    monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
+async def test_a_full_bundle_is_sent_without_waiting_for_the_current_call(monkeypatch) -> None:
+    monkeypatch.setattr(bundling, "BUNDLE_MAX", 2)
+    monkeypatch.setattr(bundling, "GATHER_S_MIN", 60)
     port = Port()
     delivered = []
     caller = caller_of(port, delivered, gather_s_max=60)
@@ -148,7 +148,7 @@ async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeyp
     assert port.calls == [[Op("a"), Op("b")], [Op("c"), Op("d")]]
     port.responder.put("peer", [Op("a"), Op("b")])
     await asyncio.sleep(0.01)
-    # One operation does not fill a batch
+    # One operation does not fill a bundle
     assert len(port.calls) == 2
     port.responder.put("peer", [Op("c"), Op("d")])
     await async_until(lambda: len(port.calls) == 3)
@@ -158,7 +158,7 @@ async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeyp
 
 @in_virtual_time
 async def test_an_operation_that_the_current_call_may_wait_for_is_sent_at_once(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "GATHER_S_MIN", 600)
+    monkeypatch.setattr(bundling, "GATHER_S_MIN", 600)
     port = Port()
     caller = caller_of(port, [], gather_s_max=600, unblocks=Op("commit").__eq__)
     port.responder.busy = True
@@ -171,9 +171,9 @@ async def test_an_operation_that_the_current_call_may_wait_for_is_sent_at_once(m
 
 
 @in_virtual_time
-async def test_two_full_batches_are_sent_at_once(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "BATCH_MAX", 2)
-    monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
+async def test_two_full_bundles_are_sent_at_once(monkeypatch) -> None:
+    monkeypatch.setattr(bundling, "BUNDLE_MAX", 2)
+    monkeypatch.setattr(bundling, "GATHER_S_MIN", 60)
     port = Port()
     caller = caller_of(port, [], gather_s_max=60)
     port.responder.busy = True
@@ -204,7 +204,7 @@ async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> 
 
 @in_virtual_time
 async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "BATCH_MAX", 3)
+    monkeypatch.setattr(bundling, "BUNDLE_MAX", 3)
     port = Port()
     delivered = []
     caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("commit"))
@@ -223,7 +223,7 @@ async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> Non
 
 @in_virtual_time
 async def test_large_operations_are_split_across_several_calls(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "BATCH_BYTES_MAX", 10)
+    monkeypatch.setattr(bundling, "BUNDLE_BYTES_MAX", 10)
     port = Port()
     delivered = []
     caller = caller_of(port, delivered, size=lambda op: len(op.key))
@@ -240,8 +240,8 @@ async def test_large_operations_are_split_across_several_calls(monkeypatch) -> N
 
 @in_virtual_time
 async def test_long_results_are_fetched_in_several_calls(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "BATCH_BYTES_MAX", 10)
-    responder: BatchingServer[Op] = BatchingServer(lambda op: len(op.key))
+    monkeypatch.setattr(bundling, "BUNDLE_BYTES_MAX", 10)
+    responder: BundlingServer[Op] = BundlingServer(lambda op: len(op.key))
     waiting = asyncio.create_task(responder.collect("peer"))
     await asyncio.sleep(0)
     results = [Op("four"), Op("five5"), Op("x"), Op("longer than a call may be"), Op("y")]
@@ -304,7 +304,7 @@ async def test_after_an_outage_everything_outstanding_is_sent_again() -> None:
 
 @in_virtual_time
 async def test_results_for_an_unknown_caller_are_dropped() -> None:
-    responder: BatchingServer[Op] = BatchingServer()
+    responder: BundlingServer[Op] = BundlingServer()
     responder.put("unknown", [Op("a")])
     responder.open("peer")
     responder.put("peer", [Op("b")])
@@ -313,7 +313,7 @@ async def test_results_for_an_unknown_caller_are_dropped() -> None:
 
 @in_virtual_time
 async def test_a_fenced_caller_is_released() -> None:
-    responder: BatchingServer[Op] = BatchingServer()
+    responder: BundlingServer[Op] = BundlingServer()
     waiting = asyncio.create_task(responder.collect("peer"))
     await asyncio.sleep(0)
     responder.drop("peer")
@@ -343,9 +343,9 @@ async def test_a_slow_operation_does_not_hold_the_others_back_after_an_outage() 
 
 @in_virtual_time
 async def test_callers_that_are_gone_are_forgotten(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "LONG_POLL_S", 0.01)
-    monkeypatch.setattr(batching, "PEER_IDLE_S", 0.02)
-    responder: BatchingServer[Op] = BatchingServer()
+    monkeypatch.setattr(bundling, "LONG_POLL_S", 0.01)
+    monkeypatch.setattr(bundling, "PEER_IDLE_S", 0.02)
+    responder: BundlingServer[Op] = BundlingServer()
     for number in range(5):
         assert await responder.collect(f"client-{number}") == []
     await asyncio.sleep(0.05)
@@ -362,7 +362,7 @@ async def test_everything_is_resent_to_a_successor_that_answers() -> None:
     caller.send([Op("a"), Op("b")])
     await async_until(lambda: port.calls)
     predecessor = port.responder
-    port.responder = BatchingServer()
+    port.responder = BundlingServer()
     predecessor.put("peer", [Op("a")])
     await async_until(lambda: len(port.calls) == 3)
     assert port.calls == [[Op("a"), Op("b")], [], [Op("b")]]
@@ -380,7 +380,7 @@ async def test_earlier_operations_are_resent_when_a_successor_answers_a_new_oper
     caller.send([Op("a"), Op("b")])
     await async_until(lambda: port.calls)
     predecessor = port.responder
-    port.responder = BatchingServer()
+    port.responder = BundlingServer()
     caller.send([Op("c")])
     predecessor.put("peer", [Op("a")])
     await async_until(lambda: len(port.calls) == 2)
@@ -407,7 +407,7 @@ async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(mo
 
 @in_virtual_time
 async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "LONG_POLL_S", 0.01)
+    monkeypatch.setattr(bundling, "LONG_POLL_S", 0.01)
     port = Port()
     delivered = []
     lost = []

@@ -1,4 +1,4 @@
-"""A service's part in an erasure, which runs in the store's writer between batches."""
+"""A service's part in an erasure, which runs in the store's writer between rounds."""
 
 from functools import partial
 from typing import cast

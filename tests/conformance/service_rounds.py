@@ -1,4 +1,4 @@
-"""Random batches for a real service on one engine; each read is compared with dictionaries."""
+"""Random rounds for a real service on one engine; each read is compared with dictionaries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from conformance.engines import DAY_MS, HOUR_MS, START_MS, TEXTS, check_successor, same
 from conformance.shelf import SHELF
-from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Key, Retention, Row
 from raytx.actors.runtime.steps.work import UNASKED, Work
 from raytx.actors.runtime.stored_state.store import Store, row_of
@@ -24,26 +24,26 @@ DAYS = 4
 STEPS = ("a", "B", "é\0")
 
 
-def run_service(engine, seed: int, *, actions: int = 20, purges: bool = True) -> ServiceBatches:
+def run_service(engine, seed: int, *, actions: int = 20, purges: bool = True) -> ServiceRounds:
     """Run a number of actions on each of several days; without purges, engines get equal input."""
-    batches = ServiceBatches(engine, Random(seed))
+    rounds = ServiceRounds(engine, Random(seed))
     # Use small pages, so that unusual keys fall on page boundaries.
     with patch("raytx.actors.runtime.stored_state.store.KEYS_PAGE", 7):
         try:
             for _ in range(DAYS):
-                for action in batches.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=actions):
-                    getattr(batches, action)()
-                batches.now_ms += DAY_MS + batches.rng.choice([-15_000, 8 * HOUR_MS])
+                for action in rounds.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=actions):
+                    getattr(rounds, action)()
+                rounds.now_ms += DAY_MS + rounds.rng.choice([-15_000, 8 * HOUR_MS])
                 if purges:
-                    batches.purge()
-            batches.reopen()
+                    rounds.purge()
+            rounds.reopen()
         finally:
-            batches.store.close()
-    return batches
+            rounds.store.close()
+    return rounds
 
 
 class ServiceModel:
-    """The data that committed batches have written."""
+    """The data that committed rounds have written."""
 
     def __init__(self) -> None:
         self.rows: dict[Key, Row] = {}
@@ -66,7 +66,7 @@ class WatchedStore(Store):
 
     Attributes:
         reads: each read with its actual and expected result. They are compared later, because a
-            batch catches its handlers' errors.
+            round catches its handlers' errors.
     """
 
     def __init__(self, tables, model: ServiceModel) -> None:
@@ -99,11 +99,11 @@ class WatchedStore(Store):
         model.retention = self.retention
 
 
-class ServiceBatches:
+class ServiceRounds:
     """Messages arrive in any order; the service fails, restarts and purges.
 
     Attributes:
-        replies: the replies of all batches.
+        replies: the replies of all rounds.
         seen: how often each state of a row and each event occurred.
     """
 
@@ -136,7 +136,7 @@ class ServiceBatches:
         ):
             self._runner.run(self._works(), self._retention, self.now_ms)
         self.store.rollback()
-        self._runner = BatchRunner(SHELF.name, SHELF.bound, self.store)
+        self._runner = RoundRunner(SHELF.name, SHELF.bound, self.store)
         self.store.begin()
         self.store.write({}, {}, {}, {})
         self.store.commit({}, {})
@@ -177,7 +177,7 @@ class ServiceBatches:
 
     def _open(self) -> None:
         self.store = WatchedStore(self.engine.open_service(), self.model)
-        self._runner = BatchRunner(SHELF.name, SHELF.bound, self.store)
+        self._runner = RoundRunner(SHELF.name, SHELF.bound, self.store)
 
     def _check_tables(self) -> None:
         model = self.model

@@ -1,4 +1,4 @@
-"""Which batches of a serializable service skip their sync, on every engine."""
+"""Which rounds of a serializable service skip their sync, on every engine."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from conformance.engines import MemoryEngine, SqliteEngine
-from raytx.actors.runtime.batches.erasure import erase
-from raytx.actors.runtime.batches.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
+from raytx.actors.runtime.rounds.erasure import erase
+from raytx.actors.runtime.rounds.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
 from raytx.storage.tables import SupersededError
 from raytx.storage.writer_thread import Writer
 from raytx.wire.erasure import EraseRequest
@@ -37,7 +37,7 @@ def test_a_first_finish_is_applied_and_its_repeat_is_acknowledged(any_rig, finis
     a_first_finish_is_applied_and_its_repeat_is_acknowledged(any_rig, finish, state)
 
 
-def test_a_vote_in_the_batch_syncs_its_commits_too(rig):
+def test_a_vote_in_the_round_syncs_its_commits_too(rig):
     rig.send(prepare(1, "put a 1"))
     assert rig.send(first(commit(1)), prepare(2, "get a")) == [(1, "ack"), (2, "yes", 1)]
     assert rig.store.tables.is_synced
@@ -61,7 +61,7 @@ def test_a_rollback_with_an_entry_behind_it_is_synced(rig):
 
 
 @pytest.mark.parametrize(("more", "answer"), [(0, "applied"), (1, "ack")])
-def test_a_large_batch_is_synced(rig, more, answer):
+def test_a_large_round_is_synced(rig, more, answer):
     numbers = range(UNSYNCED_MESSAGES_MAX + more)
     rig.send(*(prepare(number, f"put k{number} 1") for number in numbers))
     replies = rig.send(*(first(commit(number)) for number in numbers))

@@ -1,4 +1,4 @@
-"""Random batches for the real log on one engine; each answer is compared with the model's."""
+"""Random groups for the real log on one engine; each answer is compared with the model's."""
 
 from __future__ import annotations
 
@@ -42,25 +42,25 @@ DAYS = 4
 PURGE_LIMIT = 5
 
 
-def run_log(engine, seed: int, *, actions: int = 40, purges: bool = True) -> LogBatches:
+def run_log(engine, seed: int, *, actions: int = 40, purges: bool = True) -> LogGroups:
     """Run a number of actions on each of several days; without purges, engines get equal input."""
-    batches = LogBatches(engine, Random(seed), 6 * HOUR_MS if purges else 100 * DAY_MS)
+    groups = LogGroups(engine, Random(seed), 6 * HOUR_MS if purges else 100 * DAY_MS)
     try:
-        batches.take(list(PARTITIONS))
+        groups.take(list(PARTITIONS))
         for _ in range(DAYS):
-            for action in batches.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=actions):
-                getattr(batches, action)()
-            batches.next_day()
-        batches.append()
-        batches.reopen()
-        batches.check_contents()
+            for action in groups.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=actions):
+                getattr(groups, action)()
+            groups.next_day()
+        groups.append()
+        groups.reopen()
+        groups.check_contents()
     finally:
-        batches.store.close()
-    return batches
+        groups.store.close()
+    return groups
 
 
-class LogBatches:
-    """Shards take partitions and send new, duplicate or late batches; the log fails and purges.
+class LogGroups:
+    """Shards take partitions and send new, duplicate or late groups; the log fails and purges.
 
     Attributes:
         seen: how often each result and event occurred.
@@ -294,7 +294,7 @@ class Records:
         else:
             records += rng.choices(way + records, k=rng.randint(1, 8))
         if rng.random() < 0.5:
-            # The reply to this record shows the transaction's state in the middle of the batch.
+            # The reply to this record shows the transaction's state in the middle of the group.
             records.insert(rng.randint(len(records) // 2, len(records)), self._first(home, key))
         return records
 

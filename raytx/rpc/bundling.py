@@ -1,8 +1,8 @@
-"""Batches operations between a client and a server, to spread the cost of each call.
+"""Bundles operations between a client and a server, to spread the cost of each call.
 
 A client sends its queued operations in one call, and queues new ones until that call returns. It
-starts a second call only when a full batch is waiting, or when the first call is slow or merely
-collects results. So a single operation is sent at once, batches grow with the load, and a slow
+starts a second call only when a full bundle is waiting, or when the first call is slow or merely
+collects results. So a single operation is sent at once, bundles grow with the load, and a slow
 operation does not delay others.
 
 A server starts the operations and answers with the results that are ready. If a call fails, or the
@@ -28,11 +28,11 @@ from raytx.errors import IndefiniteError
 from raytx.rpc.transport import ActorPort
 
 CALLS_IN_FLIGHT = 2
-# The maximum number of operations in a call, an append or a service's commit. Larger batches make
+# The maximum number of operations in a call, an append or a service's commit. Larger bundles make
 # the stages of a busy deployment wait for each other.
-BATCH_MAX = 512
+BUNDLE_MAX = 512
 # The size limit of one call or answer. A larger operation or result is sent on its own.
-BATCH_BYTES_MAX = 32 * 1024 * 1024
+BUNDLE_BYTES_MAX = 32 * 1024 * 1024
 GATHER_S_MIN = 0.002
 GATHER_S_MAX = 0.05
 # A deferrable operation is sent with the next urgent operation, or after this delay.
@@ -49,7 +49,7 @@ _session_of = attrgetter("session_id")
 
 
 class Channel[Op, Result](ABC):
-    """Defines the messages between a `BatchingClient` and its server, and receives the results."""
+    """Defines the messages between a `BundlingClient` and its server, and receives the results."""
 
     # The longest time for which new operations are queued behind a call that is in flight.
     gather_s_max = GATHER_S_MAX
@@ -68,7 +68,7 @@ class Channel[Op, Result](ABC):
     def decode(self, answer: bytes) -> tuple[str, list[Result], int]:
         """Decode an answer into its session id, its results, and the count of results sent.
 
-        The session id is "" if the answer has none. The count comes from `BatchingServer.sent`.
+        The session id is "" if the answer has none. The count comes from `BundlingServer.sent`.
 
         The count may be 0 if the sender retries unanswered operations on its own.
         """
@@ -88,8 +88,8 @@ class Channel[Op, Result](ABC):
     def finishes(self, _operation: Op, /) -> bool:
         """Return whether an operation finishes existing work rather than starting new work.
 
-        Such an operation may be deferred briefly unless it is urgent, and has priority when a batch
-        overflows.
+        Such an operation may be deferred briefly unless it is urgent, and has priority when a
+        bundle overflows.
         """
         return False
 
@@ -109,7 +109,7 @@ class _Tally:
     received: int = 0
 
 
-class BatchingClient[Op, Result]:
+class BundlingClient[Op, Result]:
     """Sends operations to one server, on one event loop."""
 
     def __init__(self, port: ActorPort, channel: Channel[Op, Result]) -> None:
@@ -120,13 +120,13 @@ class BatchingClient[Op, Result]:
         self._calls: set[asyncio.Task[None]] = set()
         self._session_id = ""
         self._tally = _Tally("")
-        # The batch of each call in flight that carries operations, keyed by the batch's `id`.
+        # The bundle of each call in flight that carries operations, keyed by the bundle's `id`.
         self._carrying: dict[int, list[Op]] = {}
         # A moving average of the duration of calls that carry operations.
         self._round_s = GATHER_S_MIN
-        # The batch of a call that is now only collecting results. The server answers a client's
-        # oldest call first, so an earlier collecting call has already taken this batch's results.
-        # New operations do not wait for this batch's call.
+        # The bundle of a call that is now only collecting results. The server answers a client's
+        # oldest call first, so an earlier collecting call has already taken this bundle's results.
+        # New operations do not wait for this bundle's call.
         self._collector: list[Op] | None = None
         # Whether a caller is waiting for an operation that has not been sent yet.
         self._urgent = False
@@ -188,11 +188,11 @@ class BatchingClient[Op, Result]:
                 )
                 break
             is_gathering = self._carrying and any(
-                batch is not self._collector for batch in self._carrying.values()
+                bundle is not self._collector for bundle in self._carrying.values()
             )
             if is_gathering and (unblocks := self._channel.unblocks):
                 is_gathering = not any(map(unblocks, self._unsent.values()))
-            if is_gathering and len(self._unsent) < BATCH_MAX:
+            if is_gathering and len(self._unsent) < BUNDLE_MAX:
                 delay_s = min(max(2 * self._round_s, GATHER_S_MIN), self._channel.gather_s_max)
                 self._gathered = self._gathered or asyncio.get_running_loop().call_later(
                     delay_s, self._send_beside
@@ -215,27 +215,29 @@ class BatchingClient[Op, Result]:
             self._start(self._take())
 
     def _take(self) -> list[Op]:
-        batch = list(self._unsent.values())
+        bundle = list(self._unsent.values())
         size = self._channel.size
-        if len(batch) <= BATCH_MAX and count_that_fits(batch, size, BATCH_BYTES_MAX) == len(batch):
+        if len(bundle) <= BUNDLE_MAX and count_that_fits(bundle, size, BUNDLE_BYTES_MAX) == len(
+            bundle
+        ):
             self._unsent.clear()
             self._urgent = False
             if self._deferral is not None:
                 self._deferral.cancel()
                 self._deferral = None
-            return batch
+            return bundle
         # The sort is stable, so operations of the same priority keep their order.
-        batch.sort(key=lambda operation: not self._channel.finishes(operation))
-        batch = batch[:BATCH_MAX]
-        batch = batch[: count_that_fits(batch, size, BATCH_BYTES_MAX)]
-        for operation in batch:
+        bundle.sort(key=lambda operation: not self._channel.finishes(operation))
+        bundle = bundle[:BUNDLE_MAX]
+        bundle = bundle[: count_that_fits(bundle, size, BUNDLE_BYTES_MAX)]
+        for operation in bundle:
             del self._unsent[self._channel.key(operation)]
-        return batch
+        return bundle
 
-    def _start(self, batch: list[Op]) -> None:
-        if batch:
-            self._carrying[id(batch)] = batch
-        call = asyncio.get_running_loop().create_task(self._call(batch))
+    def _start(self, bundle: list[Op]) -> None:
+        if bundle:
+            self._carrying[id(bundle)] = bundle
+        call = asyncio.get_running_loop().create_task(self._call(bundle))
         self._calls.add(call)
         call.add_done_callback(self._ended)
 
@@ -252,24 +254,24 @@ class BatchingClient[Op, Result]:
             # This is a bug in the channel, so pass it to the event loop's exception handler.
             raise error
 
-    async def _call(self, batch: list[Op]) -> None:
+    async def _call(self, bundle: list[Op]) -> None:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         try:
             try:
-                answer = await self._port.call(self._channel.encode(batch))
+                answer = await self._port.call(self._channel.encode(bundle))
             finally:
-                # Remove the batch before reconnecting, because operations that count as in flight
+                # Remove the bundle before reconnecting, because operations that count as in flight
                 # are not resent to a new session.
-                self._carrying.pop(id(batch), None)
+                self._carrying.pop(id(bundle), None)
         except IndefiniteError as error:
             await self._reconnect(error)
             return
-        has_collected = not batch or batch is self._collector
+        has_collected = not bundle or bundle is self._collector
         if not has_collected:
             self._round_s += (loop.time() - began_s - self._round_s) / 8
         self._stop_gathering()
-        if self._settle(answer, batch) and has_collected:
+        if self._settle(answer, bundle) and has_collected:
             self._collector = next(iter(self._carrying.values()), None)
 
     def _stop_gathering(self) -> None:
@@ -277,7 +279,7 @@ class BatchingClient[Op, Result]:
             self._gathered.cancel()
             self._gathered = None
 
-    def _settle(self, answer: bytes, batch: list[Op]) -> bool:
+    def _settle(self, answer: bytes, bundle: list[Op]) -> bool:
         """Deliver a call's results, and return whether there were any."""
         session_id, results, sent = self._channel.decode(answer)
         if sent:
@@ -299,7 +301,7 @@ class BatchingClient[Op, Result]:
             # A new session knows only the operations of this call. Other calls in flight will
             # report their own session when they return.
             if self._session_id:
-                self._send_again(but=itertools.chain(batch, *self._carrying.values()))
+                self._send_again(but=itertools.chain(bundle, *self._carrying.values()))
             self._session_id = session_id
         if results:
             self._channel.deliver(results)
@@ -367,12 +369,12 @@ class _Peer[Result]:
         self.sent = 0
 
 
-class BatchingServer[Result]:
+class BundlingServer[Result]:
     """Holds each client's ready results and waiting calls, on one event loop.
 
     A session lasts from a client's first call until the server forgets the client. Every answer
     names the session, so the client notices when the server has forgotten its earlier operations.
-    `busy` is true while a batch is being made durable. Results are imminent then, so a newer call
+    `busy` is true while a round is being made durable. Results are imminent then, so a newer call
     does not make an older call return.
     """
 
@@ -457,7 +459,7 @@ class BatchingServer[Result]:
                 waiter.set_result(self._portion(peer))
 
     def idle(self) -> None:
-        """End the batch, and let older calls return empty, so that their clients can send again."""
+        """End the round, and let older calls return empty, so that their clients can send again."""
         self.busy = False
         for peer in self._peers.values():
             self._release_older(peer)
@@ -474,7 +476,7 @@ class BatchingServer[Result]:
             peer.push(self._portion(peer))
 
     def _portion(self, peer: _Peer[Result]) -> list[Result]:
-        count = count_that_fits(peer.ready, self._size, BATCH_BYTES_MAX) if peer.ready else 0
+        count = count_that_fits(peer.ready, self._size, BUNDLE_BYTES_MAX) if peer.ready else 0
         portion = peer.ready[:count]
         peer.ready = peer.ready[count:]
         peer.sent += count

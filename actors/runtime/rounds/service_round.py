@@ -1,10 +1,10 @@
-"""What one batch has read from a service's store, and what it will write."""
+"""What one round has read from a service's store, and what it will write."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raytx.actors.runtime.handler_state.state import BatchState
+from raytx.actors.runtime.handler_state.state import RoundState
 from raytx.actors.runtime.queries.views import Before
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.ledger import Key, Row, RowState
@@ -19,12 +19,12 @@ from raytx.wire.step_names import StepKind
 _ROLLED_BACK = RowState.ROLLED_BACK
 
 
-class ServiceBatch:
-    """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
+class ServiceRound:
+    """The stored ledger rows (`loaded`), and the round's changes to rows and state.
 
     `waiting` maps a step to the message that is waiting for the step's external call. `locks` has
     an entry for each step whose lock row has changed. The entry is the step's lock row from before
-    the batch. `stored_locks` has the lock rows to write, or None for one to delete, and
+    the round. `stored_locks` has the lock rows to write, or None for one to delete, and
     `late_rollbacks` likewise has the next repeat of each step's rollback. `undone` has the
     rollbacks that have found something to undo.
     """
@@ -37,14 +37,14 @@ class ServiceBatch:
         self.locks: Mapping[Key, LockRow | None] = {}
         self.stored_locks: dict[Key, LockRow | None] = {}
         self.late_rollbacks: dict[Key, LateRollback | None] = {}
-        self.state = BatchState(
+        self.state = RoundState(
             store.value, store.sorted_keys, store.tables.key_length_max, store.scan
         )
         self.now_ms = now_ms
         self.new_context = context_maker()
 
     def before(self, store: Store) -> Before:
-        """Return the rows and values that this batch is about to overwrite."""
+        """Return the rows and values that this round is about to overwrite."""
         rows = {key: self.loaded.get(key) for key in self.changed}
         holds = {key: row if row and row.is_open else None for key, row in rows.items()}
         return Before(store.values(self.state.writes), holds, dict(self.locks))

@@ -1,1 +1,0 @@
-"""A service's side of the commit protocol, which runs messages in batches."""
