@@ -26,15 +26,15 @@ from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
 from raytx.actors.runtime.participant_actor import ParticipantActor
 from raytx.actors.runtime.queries.query_server import refuse_snapshot
-from raytx.actors.runtime.rounds.erasure import erase
-from raytx.actors.runtime.service_kinds import queries_of
-from raytx.actors.runtime.steps.ledger import Key
-from raytx.actors.runtime.steps.work import Handled, Work
-from raytx.actors.runtime.stored_state.changed_kind import (
+from raytx.actors.runtime.rounds.changed_kind import (
     locked_steps,
     refuse_other_kind,
     unapplied_steps,
 )
+from raytx.actors.runtime.rounds.erasure import erase
+from raytx.actors.runtime.service_kinds import queries_of
+from raytx.actors.runtime.steps.ledger import Key
+from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.definitions.flow import frees_rows_in_outages
 from raytx.definitions.settings import FaultSettings
 from raytx.errors import RaytxError

@@ -231,6 +231,7 @@ SERVICES: Final = (
                 f"{_SERVICE_ACTOR}._start_round",
                 "retention = self._retention",
                 "retention = self._retention\n"
+                "    from raytx.actors.runtime.steps.ledger import answer\n"
                 "    self._deliver([Handled(work, answer(work.command, Status.ACK, '', ''))\n"
                 "                   for work in works if work.command.kind is Kind.COMMIT])",
             ),
@@ -246,7 +247,7 @@ SERVICES: Final = (
         "the replies of a round go to the first of its senders",
         (
             Edit(
-                f"{_SERVICE_ACTOR}._deliver",
+                f"{_PARTICIPANT_ACTOR}._send",
                 "for peer, replies in by_peer.items():",
                 "for peer, replies in list(by_peer.items())[:1]:",
             ),

@@ -31,6 +31,11 @@ from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import crash_mark_of
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.views import UndoLog
+from raytx.actors.runtime.rounds.changed_kind import (
+    locked_steps,
+    refuse_other_kind,
+    unapplied_steps,
+)
 from raytx.actors.runtime.rounds.service_round import ServiceRound
 from raytx.actors.runtime.rounds.unsynced import (
     Ending,
@@ -52,11 +57,6 @@ from raytx.actors.runtime.steps.ledger import (
 )
 from raytx.actors.runtime.steps.locks import LockTable
 from raytx.actors.runtime.steps.work import NOT_CALLED, UNASKED, Handled, Work, finish_first
-from raytx.actors.runtime.stored_state.changed_kind import (
-    locked_steps,
-    refuse_other_kind,
-    unapplied_steps,
-)
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.app_code.handler_log import in_step
 from raytx.definitions.no_result import ChildReport

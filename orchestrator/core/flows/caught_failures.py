@@ -40,7 +40,8 @@ class CaughtFailures:
             is_checked = (step.locking or self.covers_all_steps) and not self.unnamed_step
             if is_checked and catcher not in self._catchers:
                 probed = CaughtFailures(step.name)
-                if (failure := probe(probed)) and catcher in probed._catchers:
+                failure = probe(probed)
+                if failure and catcher in probed._catchers:
                     return failure
                 self._catchers += (catcher,)
         return None

@@ -162,11 +162,12 @@ class HoldState(msgspec.Struct, eq=False):
     def added_to(self, command: Command, execution: Execution | None, service: str) -> Command:
         """Add the fields of a transaction that has holds, or has met those of another flow."""
         terms = command.locks
+        lost = self.lost_deadlock
         if self.is_holding:
             terms = replace(terms, held=self.part.execution, unsettled=self.part.unsettled)
         if self.waits and execution is not None and command.kind is Kind.PREPARE:
             command = replace(command, ticket=execution.tickets.get(service, 0))
-        elif command.execution and (lost := self.lost_deadlock) and lost.heir:
+        elif command.execution and lost and lost.heir:
             terms = replace(terms, heir=lost.heir.transaction)
         return replace(command, locks=terms)
 

@@ -1,7 +1,8 @@
 """The contract check fails a flow that survives a step's failure without naming it."""
 
-# ruff: noqa: B012, BLE001, E722, SIM105, TRY203 - the mistakes under test
+# ruff: noqa: BLE001, E722, SIM105, TRY203 - the mistakes under test
 
+import warnings
 from contextlib import suppress
 
 import pytest
@@ -42,11 +43,16 @@ async def after_a_wait(tx: Tx, order: Order) -> None:
     await tx.sleep(DAY)
 
 
+BY_A_RETURN = """
 async def by_a_return(tx: Tx, order: Order) -> None:
     try:
         await tx.step(hall.transact_book, order)
     finally:
         return
+"""
+# Python only warns of this mistake, but the warning would fail the import of this file.
+with warnings.catch_warnings(action="ignore", category=SyntaxWarning):
+    exec(compile(BY_A_RETURN, __file__, "exec"))
 
 
 async def around_a_gather(tx: Tx, order: Order) -> None:
@@ -112,7 +118,7 @@ def findings_of(run):
         at_a_provider,
         with_a_fallback,
         after_a_wait,
-        by_a_return,
+        globals()["by_a_return"],
         around_a_gather,
         around_an_attempt,
         in_a_branch,
