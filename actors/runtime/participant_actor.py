@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -101,6 +101,7 @@ class ParticipantActor(Actor):
         self._writer = process.make_writer(f"store-{spec.name}", self._failed)
         self._service: Participant
         self._store: Store
+        self._has_store = False
         # The operations without fault injection or tracing.
         self._operations: Mapping[str, Operation]
         self._quarantine: Quarantine | None = None
@@ -199,7 +200,8 @@ class ParticipantActor(Actor):
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         if self._state == "serving":
-            await self._close_store()
+            await self._stop_steps()
+            await self._writer.result(self._close_store)
         self._state = "refused"
         self._detail = "the service was stopped"
         await asyncio.to_thread(self._close_threads)
@@ -279,19 +281,30 @@ class ParticipantActor(Actor):
         )
         self._spawn(self._attend_waiting())
 
-    async def _close_store(self) -> None:
-        await self._writer.result(self._store.close)
+    async def _stop_steps(self) -> None:
+        """End the work that could still write to the store."""
+
+    def _close_store(self) -> None:
+        if self._has_store:
+            self._has_store = False
+            self._store.close()
 
     def _close_threads(self) -> None:
         self._writer.close()
+        # An actor that has never served may have opened its store all the same.
+        self._close_store()
 
     async def _switch_faults(self, faults: FaultSettings) -> bool:
         """Return whether every further attempt gets these faults."""
         assert self._faults is not None
         self._faults.switch(faults)
+        self._note_faults()
         await self._writer.result(partial(save_faults, self._store, self._spec.run, faults))
         log_event("faults_switched", level="WARNING", service=self._spec.name, faults=faults.active)
         return True
+
+    def _note_faults(self) -> None:
+        """React to faults that have just been switched."""
 
     def _configure_logging(self) -> None:
         name = self._spec.name
@@ -346,11 +359,17 @@ class ParticipantActor(Actor):
 
     async def _open_store(self) -> Store | None:
         """Open the database, or return None if its disk is full or failing."""
-        opening = partial(self._process.open_store, self._spec, self._service)
-        store, failure = await self._writer.result(partial(_try_open, opening))
-        if store is None:
+        if failure := await self._writer.result(self._try_open):
             self._report_unavailable(failure, self._spec.name)
-        return store
+        return self._store if self._has_store else None
+
+    def _try_open(self) -> str:
+        try:
+            self._store = self._process.open_store(self._spec, self._service)
+        except OSError as error:
+            return str(error) or type(error).__name__
+        self._has_store = True
+        return ""
 
     def _why_not_serving(self) -> tuple[str, str]:
         """Return the error code and message for callers while the service is not serving."""
@@ -488,13 +507,6 @@ class ParticipantActor(Actor):
             code=error.code,
             message=error.message,
         )
-
-
-def _try_open(opening: Callable[[], Store]) -> tuple[Store | None, str]:
-    try:
-        return opening(), ""
-    except OSError as error:
-        return None, str(error)
 
 
 def _encode_replies(replies: list[Reply], session: str = "") -> bytes:

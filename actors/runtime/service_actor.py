@@ -42,7 +42,6 @@ from raytx.actors.runtime.subflows.operation import ShardCalls
 from raytx.application.participant import ParticipantSpec
 from raytx.definitions.flow import flows_run_by
 from raytx.definitions.kept_keys import FOR_EVER_MS
-from raytx.definitions.settings import FaultSettings
 from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.rpc.transport import RemoteOwners, call_until_answered
 from raytx.storage.writer_thread import SHORT_MAX
@@ -201,9 +200,8 @@ class ServiceActor(ParticipantActor):
         self._inquirer.sweep_after(held)
         self._late_rollbacks.attend()
 
-    async def _close_store(self) -> None:
+    async def _stop_steps(self) -> None:
         await self._async_calls.close()
-        await super()._close_store()
 
     def _close_threads(self) -> None:
         self._call_thread.close()
@@ -213,10 +211,9 @@ class ServiceActor(ParticipantActor):
         self._pending.clear()
         super()._refuse(error)
 
-    async def _switch_faults(self, faults: FaultSettings) -> bool:
+    def _note_faults(self) -> None:
         if self._locking is not None:
             self._locking.note_latency()
-        return await super()._switch_faults(faults)
 
     async def _erase(self, request: EraseRequest) -> str:
         return await erase(self._store, self._runner.locks, self._writer, request)

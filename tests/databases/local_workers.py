@@ -14,7 +14,7 @@ class LocalWorker:
 
     def __init__(self, name, actor, store):
         self._database = actor._process.open_database(
-            actor._service, store, actor._runner.operations, actor._watchdog, actor._failed
+            actor._service, store, actor._handlers, actor._watchdog, actor._failed
         )
         self._worker = Worker(name, self._database)
         actor._spawn(self._tick()).add_done_callback(lambda _: self._database.close())

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from polling import async_until
-from raytx.actors.runtime import service_actor as actor_module
+from raytx.actors.runtime import participant_actor as actor_module
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.queries import query_server, views
 from raytx.definitions.definition import decode_plain
