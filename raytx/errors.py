@@ -451,8 +451,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.KEY_LOST: CatalogueEntry(
         "the key belongs to an order that a failover or restore has lost, and that may have paid",
-        "look the order up at its provider; if it was not served and is still wanted, submit it "
-        "with a new key",
+        "look the order up at its provider, and then refund it or enter it by hand, as the guide "
+        "to recovery describes",
         field="key",
     ),
     ErrorCode.POSITION_EXPIRED: CatalogueEntry(

@@ -69,7 +69,7 @@ def test_an_error_never_advises_a_new_key(code) -> None:
 
 def test_lost_commits_are_compared_and_not_simply_submitted_again() -> None:
     advice = describe_loss(Loss(BEGAN_MS, BEGAN_MS - 5, turns=1, decisions=1, is_counted=True))
-    assert "look up their keys and compare with external systems first" in advice.do
+    assert "run `raytx reconcile`" in advice.do
     assert not SECOND_SUBMIT.search(advice.do)
 
 

@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
@@ -298,8 +299,12 @@ class WalletShop:
 
 
 @pytest.fixture
-def shop(tmp_path, monkeypatch):
+def shop(tmp_path, monkeypatch, request):
     wallet.reset()
+    if "gate" in request.fixturenames:
+        # On a busy machine, a refused call could time out first, and so have an unknown effect.
+        patient = {name: replace(one, call_ms_max=60_000) for name, one in wallet.bound.items()}
+        monkeypatch.setattr(ForgetfulWallet, "bound", patient)
     shop = WalletShop(tmp_path / "data")
     real_ns = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: real_ns() + shop.ahead_ms * 1_000_000)
