@@ -19,7 +19,7 @@ from types import CodeType, FrameType
 from typing import Any, Final
 from weakref import WeakSet
 
-from raytx.app_code.interruption import Force, Interruption, Stack, trace_empty_loop
+from raytx.app_code.interruption import Force, Interruption, Stack
 from raytx.app_code.threads import DEBUGGERS, caller_in_this_thread, module_of
 from raytx.app_code.time_limit import TimeLimit, TookTooLongError
 from raytx.lending.concurrency.forks import after_fork
@@ -31,9 +31,8 @@ CHECK_S: Final = 0.1
 FIRST_S_MIN = 3.0
 # A loop that sleeps or polls uses little CPU time, so the elapsed time has a limit too.
 WAIT_S_MAX = 10.0
-# Code that keeps catching RecursionError leaves no room on the stack for a trace function, which
-# even crashes Python 3.11. Deep calls therefore get these frames, and are stopped before they use
-# them up.
+# Code that keeps catching RecursionError leaves no room on the stack for a trace function. Deep
+# calls therefore get these frames, and are stopped before they use them up.
 _SPARE_FRAMES: Final = 200
 _ARMED_CHECKS: Final = 100
 _EXCUSED: Final = (*DEBUGGERS, "importlib._bootstrap")
@@ -129,13 +128,12 @@ class CpuLimit(TimeLimit):
 
     def _press(self, usage: _Usage, stack: Stack) -> None:
         """Have the call's thread run `_tighten`."""
-        trace_empty_loop(stack.frames[0])
         is_armed = self._interruption is not None and self._interruption.is_armed
         usage.armed_checks = usage.armed_checks + 1 if is_armed else 0
-        # On Python 3.11, this uses up the thread's next trace event, and a slow loop has few of
-        # them. An armed interruption is therefore renewed only now and then.
+        # This can use up the thread's next trace event, and a slow loop has few of them. An armed
+        # interruption is therefore renewed only now and then.
         if usage.armed_checks % _ARMED_CHECKS == 0:
-            # From Python 3.12 on, an interruption can fail before its spare frames arrive.
+            # An interruption can fail before its spare frames arrive.
             limit = sys.getrecursionlimit()
             deep = limit - _SPARE_FRAMES // 4 if usage.spare_frames else limit // 3
             if len(stack.frames) > deep:
@@ -147,8 +145,8 @@ class CpuLimit(TimeLimit):
     def _press_with_spare_frames(self) -> None:
         depth = sys.getrecursionlimit() + _SPARE_FRAMES
         sys.setrecursionlimit(depth - _SPARE_FRAMES // 2)
-        # The call may use up that half if it runs now. On Python 3.11, the next two steps
-        # are written in C, so no other thread can run between them.
+        # The call may use up that half if it runs now. The next two steps are written in C, so no
+        # Python code runs between them.
         steps = partial(self._call_soon, self._tighten), partial(sys.setrecursionlimit, depth)
         list(map(operator.call, steps))
 

@@ -7,7 +7,6 @@ can therefore end a process that is stuck in a library or in a function written 
 
 from __future__ import annotations
 
-import dis
 import gc
 import sys
 import time
@@ -29,7 +28,6 @@ _CALLS_MAX: Final = 1_000
 # Code that continues for longer after the exception, in CPU time or in all, must have caught it.
 _CLEANUP_CPU_S_MAX: Final = 0.1
 _CLEANUP_S_MAX: Final = 3.0
-_JUMP_TO_ITSELF: Final = bytes([dis.opmap["JUMP_BACKWARD"], 1])
 
 
 class Force(IntEnum):
@@ -169,23 +167,6 @@ class Interruption:
         return None
 
 
-def trace_empty_loop(frame: FrameType) -> None:
-    """Make a frame call its trace function even in `while True: pass`; any thread may call this.
-
-    On one line, that loop is a jump to itself, for which Python 3.11 reports no line.
-    """
-    if _is_in_empty_loop(frame):
-        frame.f_trace_opcodes = True
-
-
-def _is_in_empty_loop(frame: FrameType) -> bool:
-    return frame.f_code.co_code.startswith(_JUMP_TO_ITSELF, frame.f_lasti)
-
-
-def _begins_line(frame: FrameType, event: str) -> bool:
-    return event == "line" or (event == "opcode" and _is_in_empty_loop(frame))
-
-
 class _LoopWatch:
     """A frame's trace function that raises when the frame jumps back to a line that it has run."""
 
@@ -195,7 +176,7 @@ class _LoopWatch:
         self._seen: set[int] = set()
 
     def __call__(self, frame: FrameType, event: str, _argument: Any) -> _LoopWatch:
-        if _begins_line(frame, event):
+        if event == "line":
             offset = frame.f_lasti
             last = self._last
             self._last = frame.f_lasti
@@ -218,8 +199,8 @@ class _Trap:
 
     # This method is static, because the traceback would otherwise keep `self` alive.
     @staticmethod
-    def __call__(frame: FrameType, event: str, _argument: Any) -> None:
-        if _begins_line(frame, event):
+    def __call__(_frame: FrameType, event: str, _argument: Any) -> None:
+        if event == "line":
             raise TookTooLongError
 
     def __del__(self) -> None:

@@ -98,7 +98,7 @@ def main() -> None:
     import_module("pydantic.v1")
     for name in modules:
         import_module(name)
-    # Set a process title now, because Ray 2.52 can set a worker's title only if some title was set
+    # Set a process title now, because Ray can set a worker's title only if some title was set
     # before the environment changed. The titles show which workers are idle.
     import_module("ray._raylet").setproctitle("raytx fork_server")
     # Freeze the existing objects. Otherwise the garbage collector would write to them, and each

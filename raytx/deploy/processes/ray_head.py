@@ -214,7 +214,7 @@ class RayServers(Node):  # type: ignore[misc]  # Ray is untyped
         """Write the files in which the agents report their ports, so that nothing waits for them.
 
         The raylet aborts if a file is missing after 15 s. The monitoring agent writes its last file
-        only after it has imported every module of Ray's dashboard. Ray 2.52 has no such files.
+        only after it has imported every module of Ray's dashboard.
         """
         for parameter, constant in _AGENT_PORTS.items():
             if name := getattr(_raylet, constant, None):
@@ -244,7 +244,7 @@ class RayServers(Node):  # type: ignore[misc]  # Ray is untyped
     def _get_unused_port(self, _allocated_ports: object = None) -> int:
         """Choose a port and reserve it.
 
-        Ray 2.52 does not reserve the port of its GCS, so another program could take it first.
+        Without a reservation, another program could take the port before the GCS binds it.
         """
         return self._ports.reserve_any()
 

@@ -59,7 +59,7 @@ def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
     end_s = time.monotonic() + WAIT_S
     told = set()
     while len(told) < len(shop.deployment.actor_names) and time.monotonic() < end_s:
-        # Ray's workers export every 10 s, and Ray 2.52 starts a head before its agent listens
+        # Ray's workers export every 10 s, and a head can start before its agent listens
         time.sleep(0.2)
         # The shared head's agent also holds metrics from earlier tests' actors. It keeps working on
         # a scrape that the caller has abandoned, so short attempts would only slow each other down.
