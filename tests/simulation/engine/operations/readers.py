@@ -155,7 +155,8 @@ class Follower:
     def _start_from_export(self) -> None:
         log = self._cluster.stores.read_log()
         position = _sequence(self._feed.position)
-        later = (txn for sequence, txn in self._commits() if sequence > position)
+        # A position that is older than an expired batch has outlived the retention period too.
+        later = (txn for sequence, txn in self._commits(with_batches=True) if sequence > position)
         if all(began_ms_of(txn) >= log.watermark_ms for txn in later):
             self._wrong(f"says that a commit after {position} has expired, but none has")
         self._check_up_to(min(position, self._durable))
@@ -212,7 +213,7 @@ class Follower:
         if shown != due and repr(shown) != repr(due):
             self._wrong(f"shows {shown!r} for {change.transaction}, instead of {due!r}")
 
-    def _commits(self) -> Iterator[tuple[int, str]]:
+    def _commits(self, *, with_batches: bool = False) -> Iterator[tuple[int, str]]:
         """The feed lists the children of a batch and its `then`, but not the batch."""
         batches = set()
         for stored in self._cluster.stores.whole_log():
@@ -220,7 +221,7 @@ class Follower:
             if isinstance(record, Begun) and record.is_batch:
                 batches.add(record.transaction)
             is_commit = isinstance(record, Decided) and record.decision is Decision.COMMIT
-            if is_commit and record.transaction not in batches:
+            if is_commit and (with_batches or record.transaction not in batches):
                 yield stored.sequence, record.transaction
 
     def _wrong(self, text: str) -> NoReturn:
