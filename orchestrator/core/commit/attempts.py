@@ -107,7 +107,7 @@ class Attempts:
             progress.stop_timer()
             self._service_limits.on_transient(progress, self._call.now_ms)
             self.meet_obstacle(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
-            if progress.step.kind is StepKind.SEAL:
+            if progress.step_kind is StepKind.SEAL:
                 # A database may get its data back, and its service must confirm a resolution.
                 self._retry_finish(txn, progress, reply)
         elif reply.status is Status.WORKING:
@@ -142,7 +142,7 @@ class Attempts:
         needs_operator = progress.kind is Kind.ROLLBACK and reply.code == ErrorCode.FAILOVER
         is_refused = reply.status is Status.NO or needs_operator
         is_new_code = progress.parked and reply.code != progress.error_code
-        is_own = progress.step.kind is StepKind.SEND
+        is_own = progress.step_kind is StepKind.SEND
         is_final = is_own and (is_refused or reply.code == ErrorCode.UNKNOWN)
         # The advice for a forgotten key must appear, and must go once the call has been repeated.
         was_called = reply.calls > 0 or reply.status in (Status.NO, Status.NOT_YET)

@@ -7,7 +7,7 @@ from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.flows.subflow_steps import with_child_terms
 from raytx.orchestrator.core.flows.wake_cause import has_waited
 from raytx.orchestrator.core.state import views
-from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.core.state.urgency import urgency_of
 from raytx.wire.direct_steps import Direct, DirectTerms
@@ -39,15 +39,15 @@ def command_of(
     if progress.is_locking:
         command = _for_locks(command, txn, progress)
     else:
-        command = _for_handler(command, txn, step)
+        command = _for_handler(command, txn, progress)
     if txn.holds.is_holding or txn.holds.waits:
         command = txn.holds.added_to(command, txn.execution, step.service)
     if command.execution and kind is Kind.PREPARE and step.service in txn.databases:
         return _for_sql(command, txn, step.service)
     # A query takes no locks, and its service acknowledges the rollback without doing anything.
-    if kind is Kind.PREPARE and step.kind is StepKind.QUERY:
+    if kind is Kind.PREPARE and progress.step_kind is StepKind.QUERY:
         command = replace(command, holds_nothing_else=_holds_nothing(txn))
-    elif step.kind is StepKind.SEND:
+    elif progress.step_kind is StepKind.SEND:
         return with_keys(command, call, txn)
     elif not calls_out:
         return command
@@ -88,11 +88,12 @@ def _for_locks(command: Command, txn: Transaction, progress: StepProgress) -> Co
     return replace(command, execution=progress.execution, position=position, locks=terms)
 
 
-def _for_handler(command: Command, txn: Transaction, step: AnyStep) -> Command:
+def _for_handler(command: Command, txn: Transaction, progress: StepProgress) -> Command:
     """Add the abort's reason and a direct step's request, which the service has not stored."""
+    step = progress.step
     if command.kind is Kind.ROLLBACK and txn.decided:
         command = replace(command, reason=txn.decided.reason)
-    if step.kind is StepKind.SEND and txn.driver.ends_series(txn):
+    if progress.step_kind is StepKind.SEND and txn.driver.ends_series(txn):
         command = replace(command, cancelled_series=txn.begun.flow)
     if txn.has_direct_steps and isinstance(step, StagedStep) and step.direct:
         command = replace(

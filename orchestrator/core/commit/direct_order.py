@@ -155,7 +155,7 @@ def _waits_for(undo: StepProgress, newest: StepProgress | None) -> bool:
 
 
 def _is_seal(progress: StepProgress) -> bool:
-    return progress.step.kind is StepKind.SEAL
+    return progress.step_kind is StepKind.SEAL
 
 
 def _is_ordered(progress: StepProgress, handler: Direct) -> bool:

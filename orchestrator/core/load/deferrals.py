@@ -63,7 +63,7 @@ class Deferrals:
         if (
             progress is None
             or not progress.step.after_commit
-            or progress.step.kind is StepKind.SEND
+            or progress.step_kind is StepKind.SEND
         ):
             return
         if reply.status is Status.ACK:
@@ -184,7 +184,7 @@ def _performs_under_way(txn: Transaction) -> list[StepProgress]:
         return []
     left = [progress for progress in txn.steps.values() if progress.phase is not Phase.DONE]
     if any(
-        progress.step.kind is StepKind.SEND or not progress.step.is_performed for progress in left
+        progress.step_kind is StepKind.SEND or not progress.step.is_performed for progress in left
     ):
         return []
     return [progress for progress in left if progress.phase is Phase.FINISHING or progress.parked]

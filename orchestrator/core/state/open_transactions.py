@@ -153,7 +153,7 @@ def _waits_to_send(txn: Transaction) -> bool:
     if not (txn.waits or txn.may_be_parked):
         return False
     left = [progress for progress in txn.steps.values() if progress.phase is not Phase.DONE]
-    others = [progress for progress in left if progress.step.kind is not StepKind.SEND]
+    others = [progress for progress in left if progress.step_kind is not StepKind.SEND]
     return len(others) < len(left) and all(progress.waits or progress.parked for progress in others)
 
 
