@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 
 from manual import Manual
-from release.upgrade_steps import upgrade_database_services, upgraded_examples
+from release.upgrade_steps import upgrade_apps, upgraded_examples
 from tests.earlier_releases import PREVIOUS, PREVIOUS_VERSION, source_of
 
 
@@ -14,7 +14,7 @@ class ReleasedManual(Manual):
     def __init__(self, folder: Path) -> None:
         root = source_of(PREVIOUS, folder)
         for part in ("docs", "raytx/cli/templates"):
-            upgrade_database_services(root / part)
+            upgrade_apps(root / part)
         super().__init__(root)
         self.version = PREVIOUS_VERSION
         files = self.root.glob("docs/examples/*.py")

@@ -37,9 +37,13 @@ def commands(command: Any = None, name: str = "raytx") -> dict[str, dict[str, An
 def _described(parameter: Any) -> dict[str, Any]:
     kind = parameter.param_type_name
     return {
-        "kind": kind, "typed": sorted([*parameter.opts, *parameter.secondary_opts]) if kind == "option" else [],
-        "flag": bool(getattr(parameter, "is_flag", False)), "repeatable": bool(getattr(parameter, "multiple", False)),
-        "required": bool(parameter.required), "values": parameter.nargs}
+        "kind": kind,
+        "typed": sorted([*parameter.opts, *parameter.secondary_opts]) if kind == "option" else [],
+        "flag": bool(getattr(parameter, "is_flag", False)),
+        "repeatable": bool(getattr(parameter, "multiple", False)),
+        "required": bool(parameter.required),
+        "values": parameter.nargs,
+    }
 
 
 def parse(line: str) -> dict[str, Any]:
@@ -76,7 +80,10 @@ def shown_lines(checkout: Path) -> list[str]:
 
 
 def store(release: str, checkout: Path) -> None:
-    lines = [f"{json.dumps(name)}: {json.dumps(parameters)}" for name, parameters in shown_commands(checkout).items()]
+    lines = [
+        f"{json.dumps(name)}: {json.dumps(parameters)}"
+        for name, parameters in shown_commands(checkout).items()
+    ]
     (FOLDERS[release] / "commands.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
     (FOLDERS[release] / "command_lines.txt").write_text("\n".join(shown_lines(checkout)) + "\n")
 

@@ -24,5 +24,7 @@ def checkout(to: Path, *, has_links: bool) -> Path:
 
 def build(project: Path, kind: str) -> Path:
     program = f"import hatchling.build; print(hatchling.build.build_{kind}('dist'))"
-    done = subprocess.run([sys.executable, "-c", program], cwd=project, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program], cwd=project, capture_output=True, text=True, check=True
+    )
     return project / "dist" / done.stdout.strip()

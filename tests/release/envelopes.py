@@ -21,7 +21,8 @@ def linked(web, field="id"):
     entry = web.earlier(0, "entry", field)
     requests = [
         web.build_request("POST", "/entries", json={"account": 3}),
-        web.build_request("POST", ["accounts", entry], json={"amount": entry})]
+        web.build_request("POST", ["accounts", entry], json={"amount": entry}),
+    ]
     return [response.json() for response in web.send_all(requests)]
 
 
@@ -30,12 +31,15 @@ CALLS = {
     "write": lambda web: web.post("/accounts/1", json={"amount": 5}).json(),
     "refusal": lambda web: web.post("/accounts/1", json={"amount": -500}).json(),
     "references": linked,
-    "missing_field": lambda web: linked(web, "number")}
+    "missing_field": lambda web: linked(web, "number"),
+}
 
 
 @contextmanager
 def banks_server():
-    with PostgresServer(max_prepared_transactions="64", max_connections="200", fsync="off") as server:
+    with PostgresServer(
+        max_prepared_transactions="64", max_connections="200", fsync="off"
+    ) as server:
         server.sql("CREATE ROLE finisher LOGIN")
         server.sql("CREATE ROLE app LOGIN IN ROLE finisher")
         yield server
@@ -50,7 +54,10 @@ def summary(rig: WebBanksRig, outcome) -> list:
 
 
 def signature_headers(environ: dict) -> dict[str, str]:
-    return {f"webhook-{part}": environ[f"HTTP_WEBHOOK_{part.upper()}"] for part in ("id", "timestamp", "signature")}
+    return {
+        f"webhook-{part}": environ[f"HTTP_WEBHOOK_{part.upper()}"]
+        for part in ("id", "timestamp", "signature")
+    }
 
 
 def recorded(rig: WebBanksRig, name: str) -> dict:

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
-FOLDERS = {path.name.partition("-")[2]: path for path in sorted(Path(__file__).parent.glob("*.*.*-*"))}
+FOLDERS = {
+    path.name.partition("-")[2]: path for path in sorted(Path(__file__).parent.glob("*.*.*-*"))
+}
 # The release whose names, commands, routes and envelopes are pinned.
 PINNED = "a74f8558"

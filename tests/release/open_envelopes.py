@@ -55,7 +55,9 @@ class Tap:
     `replace` gets each event of the middleware, and returns the event that raytx receives.
     """
 
-    def __init__(self, rig: WebBanksRig, replace: Callable[[dict], dict] = lambda event: event) -> None:
+    def __init__(
+        self, rig: WebBanksRig, replace: Callable[[dict], dict] = lambda event: event
+    ) -> None:
         self._url, self._joined, self._replace = rig.east.url, rig.site.joined, replace
         self.headers, self.response_headers, self.has_ended = {}, {}, False
         # The envelopes as text, the rows that have carried all but the first, and the middleware's events
@@ -86,7 +88,10 @@ class Tap:
     def _note_next_envelope(self) -> None:
         """The row stays visible until raytx has the answer to its envelope. A rollback has no row."""
         last = json.loads(self.envelopes[-1])
-        if row := sql(self._url, f"SELECT to_json(r) FROM raytx_receipts r WHERE identity = '(next) {last['claim']}'"):
+        if row := sql(
+            self._url,
+            f"SELECT to_json(r) FROM raytx_receipts r WHERE identity = '(next) {last['claim']}'",
+        ):
             self.rows.append(row)
             self.envelopes.append(envelope_in(row, last["open"]["key"]))
 
@@ -98,8 +103,16 @@ def events_in(lines):
 def envelope_in(row: dict, key: str) -> str:
     """Decrypt a row and check its signature as the protocol's page says, without the code of either package."""
     hidden = bytes.fromhex(row["steps"].removeprefix("\\x"))
-    signature, _, body = AESGCM(bytes.fromhex(key)).decrypt(hidden[:NONCE_BYTES], hidden[NONCE_BYTES:], None).partition(b"\n")
-    digest = hmac.digest(base64.b64decode(SECRET.removeprefix("whsec_")), f"{row['identity']}.0.".encode() + body, "sha256")
+    signature, _, body = (
+        AESGCM(bytes.fromhex(key))
+        .decrypt(hidden[:NONCE_BYTES], hidden[NONCE_BYTES:], None)
+        .partition(b"\n")
+    )
+    digest = hmac.digest(
+        base64.b64decode(SECRET.removeprefix("whsec_")),
+        f"{row['identity']}.0.".encode() + body,
+        "sha256",
+    )
     assert b"v1," + base64.b64encode(digest) in signature.split()
     return body.decode()
 
@@ -114,7 +127,10 @@ def result_through(tap: Tap, rig: WebBanksRig, name: str) -> list:
 def recorded(rig: WebBanksRig, name: str) -> dict:
     result = result_through(tap := Tap(rig), rig, name)
     assert tap.events[0]["outcome"] == "open", tap.events
-    return {part: getattr(tap, part) for part in ("headers", "response_headers", "envelopes", "rows", "events")} | {"result": result}
+    return {
+        part: getattr(tap, part)
+        for part in ("headers", "response_headers", "envelopes", "rows", "events")
+    } | {"result": result}
 
 
 if __name__ == "__main__":

@@ -32,7 +32,12 @@ KINDS = {"state": [], "postgres": ["--postgres"]}
 RAYTX = ("-m", "raytx.cli.main")
 DATA = "raytx-data"
 # Each order's key, card and count of lamps, and how it ends.
-ORDERS = [("first", "visa", 3, "committed"), ("declined", "declined", 1, "aborted"), ("many", "visa", 101, "aborted"), ("second", "visa", 4, "committed")]
+ORDERS = [
+    ("first", "visa", 3, "committed"),
+    ("declined", "declined", 1, "aborted"),
+    ("many", "visa", 101, "aborted"),
+    ("second", "visa", 4, "committed"),
+]
 _PROJECT, _SOCKETS = "/srv/apps/shop", "/var/tmp/raytx-before"
 _LEFT_OUT = ("__pycache__", "logs", "lock", "postgres")
 
@@ -52,7 +57,9 @@ def unpacked(release: str, kind: str, to: Path) -> Iterator[Path]:
             (data / "postgres.created").unlink()
             with _private_server(data) as server:
                 for dump in dumps:
-                    _run_program("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--file", dump, server.url)
+                    _run_program(
+                        "psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--file", dump, server.url
+                    )
         yield project
     finally:
         stop_server(data, deletes=True)
@@ -103,7 +110,11 @@ def _dump_databases(project: Path, to: Path) -> None:
 def _remove_machine(project: Path) -> None:
     data = project / DATA
     path = data / "deployment.json"
-    record = json.loads(path.read_text()) | {"owner": NOBODY, "host": "before", "app_path": [_PROJECT]}
+    record = json.loads(path.read_text()) | {
+        "owner": NOBODY,
+        "host": "before",
+        "app_path": [_PROJECT],
+    }
     path.write_text(json.dumps(record, indent=2))
     _replace(data.glob("*.json"), {str(project): _PROJECT, str(socket_folder(data)): _SOCKETS})
     _replace([project / "pyproject.toml"], {installed_from(): "file:///srv/raytx"})

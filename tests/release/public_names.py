@@ -92,7 +92,11 @@ def _describe_class(cls: type) -> dict[str, Any]:
 def _assigned_by_init(cls: type) -> list[str]:
     init = vars(cls).get("__init__")
     return (
-        [one.argval for one in dis.get_instructions(inspect.unwrap(init)) if one.opname == "STORE_ATTR"]
+        [
+            one.argval
+            for one in dis.get_instructions(inspect.unwrap(init))
+            if one.opname == "STORE_ATTR"
+        ]
         if inspect.isfunction(init)
         else []
     )
@@ -124,7 +128,7 @@ def broken_names(then: dict[str, Any]) -> list[str]:
         module, name = path.split(":")
         try:
             found += broken(before, describe(getattr(import_module(module), name)), path)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             found.append(f"{path} is gone")
     return found
 

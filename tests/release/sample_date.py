@@ -15,7 +15,9 @@ from release.reading import raytx
 @contextmanager
 def running_at_its_date(data: Path, app: App | str, later_s: int = 60) -> Iterator[Client]:
     """Deploy in this process, whose clock starts `later_s` after the sample's last transaction began."""
-    written_ms = max(row["began_ms"] for row in raytx(data, "list", "--limit", "10000")["transactions"])
+    written_ms = max(
+        row["began_ms"] for row in raytx(data, "list", "--limit", "10000")["transactions"]
+    )
     offset_ns = (written_ms + later_s * 1_000) * 1_000_000 - time.monotonic_ns()
     with (
         patch("time.time_ns", lambda: time.monotonic_ns() + offset_ns),

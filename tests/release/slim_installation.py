@@ -58,7 +58,9 @@ class SlimEnvironment:
         return [str(self.folder / "bin/raytx"), *words]
 
     def run(self, *words, exits=0, **options):
-        done = subprocess.run(self.command(*words), capture_output=True, text=True, check=False, **options)
+        done = subprocess.run(
+            self.command(*words), capture_output=True, text=True, check=False, **options
+        )
         assert done.returncode == exits, done.stdout + done.stderr
         assert "Traceback" not in done.stderr
         return done.stdout + done.stderr
@@ -92,7 +94,9 @@ def test_a_project_works_without_ray(url_of, tmp_path, monkeypatch, request, pos
 
 def check_production(slim):
     data = ["--data", "orders"]
-    with ChildProcess(slim.command("up", "--in-process", "--json", *data), stdout=subprocess.PIPE) as up:
+    with ChildProcess(
+        slim.command("up", "--in-process", "--json", *data), stdout=subprocess.PIPE
+    ) as up:
         assert json.loads(up.stdout.readline())["pid"] == up.pid
         assert "COMMITTED" in slim.run("submit", "-", "--json", *data, input=json.dumps(ORDER))
         for command in ("status", "audit", "doctor", "metrics", "down"):

@@ -103,9 +103,7 @@ def test_stored_data_reads_the_same_and_can_be_settled(
     assert (sql(till, PREPARED), sql(till, SALES)) == (0, "ann 950, dan 2750")
 
 
-def test_stored_work_finishes_once(
-    name: str, app: str, data: Path, till: str
-) -> None:
+def test_stored_work_finishes_once(name: str, app: str, data: Path, till: str) -> None:
     with connect(data, app=app, in_process=True) as client:
         until(lambda: sql(till, PREPARED), 0)
         assert client.lookup(key="eve").outcome(WAIT_S).code == "E_TIMEOUT"

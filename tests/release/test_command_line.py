@@ -24,7 +24,9 @@ def missing(then: dict[str, Any], now: dict[str, Any]) -> list[str]:
         found += [
             f"{command}: {name} is required"
             for name, one in now[command].items()
-            if one["required"] and name not in parameters and not any(fits(old, one) for old in parameters.values())
+            if one["required"]
+            and name not in parameters
+            and not any(fits(old, one) for old in parameters.values())
         ]
         for name, before in parameters.items():
             after = next((one for one in now[command].values() if fits(before, one)), None)
@@ -82,7 +84,9 @@ def test_a_changed_flag_is_detected(change: dict[str, Any]) -> None:
     ]
     assert missing({"raytx up": {"setting": flag}}, {"raytx up": {}}) == ["raytx up: --set"]
     assert missing({"raytx up": {}}, {}) == ["raytx up"]
-    assert missing({"raytx up": {}}, {"raytx up": {"new": flag | {"required": True}}}) == ["raytx up: new is required"]
+    assert missing({"raytx up": {}}, {"raytx up": {"new": flag | {"required": True}}}) == [
+        "raytx up: new is required"
+    ]
 
 
 @pytest.mark.parametrize("line", LINES)

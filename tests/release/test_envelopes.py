@@ -83,7 +83,12 @@ def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, name):
         ) as response:
             assert lost(then["response_headers"], dict(response.headers)) == []
             events = replayed(db, envelopes, then["rows"], events_in(response.iter_lines()))
-        assert lost(then["events"], list(map(with_released_names, events, then["events"], strict=False))) == []
+        assert (
+            lost(
+                then["events"], list(map(with_released_names, events, then["events"], strict=False))
+            )
+            == []
+        )
         if events[-1]["outcome"] == "prepared":
             assert committed_receipts(db, envelopes[-1]) == [
                 tuple(envelopes[-1]["prepare"]["receipt"])
@@ -92,7 +97,9 @@ def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, name):
 
 
 @pytest.mark.parametrize("name", FLOWS)
-def test_raytx_continues_an_open_transaction_as_released_and_understands_the_released_events(rig, name):
+def test_raytx_continues_an_open_transaction_as_released_and_understands_the_released_events(
+    rig, name
+):
     then = RECORDED_OPEN[name]
     released = iter(then["events"])
     tap = Tap(rig, lambda event: next(released) | {"claim": event["claim"]})

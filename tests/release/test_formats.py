@@ -39,7 +39,9 @@ def test_the_comparison_detects_lost_data(before: Any, now: Any, count: int) -> 
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_an_old_directory_reads_the_same_as_in_the_version_that_wrote_it(name: str, tmp_path: Path) -> None:
+def test_an_old_directory_reads_the_same_as_in_the_version_that_wrote_it(
+    name: str, tmp_path: Path
+) -> None:
     assert lost(expected(name)["found"], contents(unpack(name, tmp_path))) == []
 
 
@@ -116,13 +118,17 @@ REPEATED = {
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_an_old_directory_opens_finishes_its_transactions_and_accepts_new_ones(name: str, tmp_path: Path) -> None:
+def test_an_old_directory_opens_finishes_its_transactions_and_accepts_new_ones(
+    name: str, tmp_path: Path
+) -> None:
     end_and_use(name, unpack(name, tmp_path))
 
 
 @pytest.mark.parametrize("name", DUMPS)
 @pytest.mark.slow
-def test_an_old_dump_opens_finishes_its_transactions_and_accepts_new_ones(name: str, postgres) -> None:
+def test_an_old_dump_opens_finishes_its_transactions_and_accepts_new_ones(
+    name: str, postgres
+) -> None:
     data = place_at(restore(name, postgres)).path
     assert lost(expected(name)["found"], contents(data)) == []
     end_and_use(name, data)

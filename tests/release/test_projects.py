@@ -13,7 +13,7 @@ from polling import until
 from release.folders import PINNED
 from release.projects import DATA, KINDS, RAYTX, buy, listed, unpacked
 from release.stored_formats import lost
-from release.upgrade_steps import upgrade_database_services, upgrade_older_project
+from release.upgrade_steps import upgrade_apps, upgrade_older_project
 
 pytestmark = pytest.mark.slow
 RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", PINNED]
@@ -23,7 +23,7 @@ RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", PINNED]
 def project(request, tmp_path, postgres_installed):
     release, kind = request.param
     with unpacked(release, kind, tmp_path) as folder:
-        upgrade_database_services(folder / "shop")
+        upgrade_apps(folder / "shop")
         if release != PINNED:
             upgrade_older_project(folder)
         yield folder

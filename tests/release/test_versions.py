@@ -9,11 +9,7 @@ import pytest
 import raytx
 from raytx.doctor.installation import examine_data
 from raytx.storage.engines import place_at
-from raytx.storage.migrations.formats import (
-    DIRECTORY_FORMATS,
-    POSTGRES_FORMATS,
-    data_version,
-)
+from raytx.storage.migrations.formats import DIRECTORY_FORMATS, POSTGRES_FORMATS, data_version
 from release import reading
 from release.postgres_dumps import restore
 

@@ -9,9 +9,16 @@ EXAMPLE_EDITS = {"payments": {"sagas=": "flows="}}
 # The earlier names of `Call`'s fields. The constructor of 0.11.0 takes them, and the new projects before it read them.
 CALL_FIELDS = {"key": "reference", "request_key": "idempotency_key"}
 # The arguments that had no effect.
-ARGUMENTS = {"raytx:App": "edition", "raytx.testing:check_app": "strict", "raytx.testing:check_service": "strict"}
+ARGUMENTS = {
+    "raytx:App": "edition",
+    "raytx.testing:check_app": "strict",
+    "raytx.testing:check_service": "strict",
+}
 # A class's first line and docstring, and then the rest of its body.
-_DATABASE_SERVICE = re.compile(r'(?m)(^class \w+\((?:Database|Django)Service\):\n(?:    """[^"]*"""\n\n)?)((?:(?: .*)?\n)*)')
+_DATABASE_SERVICE = re.compile(
+    r'(?m)(^class \w+\((?:Database|Django)Service\):\n(?:    """[^"]*"""\n\n)?)((?:(?: .*)?\n)*)'
+)
+_EDITION = re.compile(r",\s+edition=2027")
 
 
 def upgraded_examples(examples: dict[str, str]) -> dict[str, str]:
@@ -25,13 +32,19 @@ def upgraded_examples(examples: dict[str, str]) -> dict[str, str]:
 
 def upgraded_names(names: dict[str, Any]) -> dict[str, Any]:
     call = names["raytx:Call"]
-    parameters = [one | {"name": CALL_FIELDS.get(one["name"], one["name"])} for one in call["parameters"]]
-    without_arguments = {path: _without(names[path], name) for path, name in ARGUMENTS.items() if path in names}
+    parameters = [
+        one | {"name": CALL_FIELDS.get(one["name"], one["name"])} for one in call["parameters"]
+    ]
+    without_arguments = {
+        path: _without(names[path], name) for path, name in ARGUMENTS.items() if path in names
+    }
     return names | without_arguments | {"raytx:Call": call | {"parameters": parameters}}
 
 
 def _without(callable_: dict[str, Any], parameter: str) -> dict[str, Any]:
-    return callable_ | {"parameters": [one for one in callable_["parameters"] if one["name"] != parameter]}
+    return callable_ | {
+        "parameters": [one for one in callable_["parameters"] if one["name"] != parameter]
+    }
 
 
 def upgraded_commands(commands: dict[str, Any]) -> dict[str, Any]:
@@ -39,16 +52,15 @@ def upgraded_commands(commands: dict[str, Any]) -> dict[str, Any]:
     return commands | {"raytx load": load}
 
 
-def upgrade_database_services(folder: Path) -> None:
-    """Make each service in a folder's code, templates and pages name the level and the protocol that it has had.
+def upgrade_apps(folder: Path) -> None:
+    """Delete `edition=` in a folder's code, templates and pages, and make each service name its level and protocol.
 
     That also covers the services that take locks, or share a flow with another store.
     """
     for pattern in ("*.py", "*.py.tmpl", "*.md"):
         for file in folder.rglob(pattern):
-            source = file.read_text()
-            if _DATABASE_SERVICE.search(source):
-                file.write_text(_DATABASE_SERVICE.sub(_with_former_defaults, source))
+            source = _EDITION.sub("", file.read_text())
+            file.write_text(_DATABASE_SERVICE.sub(_with_former_defaults, source))
 
 
 def upgrade_older_project(project: Path) -> None:
