@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from integration.library_app import PARTS, app, broken, calls, job_of, report, run, shelf, turns
+from integration.bookshelf_app import PARTS, app, broken, calls, job_of, report, run, shelf, turns
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, TransactionQuery, connect
 from raytx.cli.main import cli
@@ -18,7 +18,7 @@ from raytx.deploy.check.deploy_check import obstacles_of
 from stored_data.erasing import places_of
 from stored_data.exporting import exported
 
-APP = "integration.library_app:app"
+APP = "integration.bookshelf_app:app"
 
 
 class Library:

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from integration.library_app import DAY, app, job_of, report, run
+from integration.bookshelf_app import DAY, app, job_of, report, run
 from raytx import App, BatchResult, DefiniteError, Saga, Schedule, Step
 from raytx.testing import given
 

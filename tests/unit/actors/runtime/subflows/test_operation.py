@@ -1,4 +1,4 @@
-"""A resolved parent may expire, with its children, before its subflow is told."""
+"""A resolved parent and its children may expire before the subflow receives the rollback."""
 
 from unittest.mock import AsyncMock, Mock
 
