@@ -24,9 +24,12 @@ class CallSite(msgspec.Struct, frozen=True, gc=False):
     # The bytecode offset of the call. The line number is looked up only to report an error.
     offset: int
 
+    @property
+    def line(self) -> int | None:
+        return next(line for _, end, line in self.code.co_lines() if self.offset < end)
+
     def __str__(self) -> str:
-        line = next(line for _, end, line in self.code.co_lines() if self.offset < end)
-        return f"{source_file_of(self.code.co_filename)}, line {line}, in {self.code.co_name}"
+        return f"{source_file_of(self.code.co_filename)}, line {self.line}, in {self.code.co_name}"
 
 
 def caller_site() -> CallSite:

@@ -155,13 +155,13 @@ def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:
     """
     path: list[Any] = []
     yield path, value
-    levels = [_members(value)]
+    levels = [direct_parts(value)]
     path.append(None)
     while levels:
         for path[-1], part in levels[-1]:
             yield path, part
             if type(part) not in SCALARS:
-                levels.append(_members(part))
+                levels.append(direct_parts(part))
                 path.append(None)
                 break
         else:
@@ -169,13 +169,17 @@ def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:
             path.pop()
 
 
-def _members(value: Any) -> Iterator[tuple[Any, Any]]:
-    if isinstance(value, RootModel):
-        return _members(value.root) if isinstance(value.root, dict | list) else iter(value)
-    if isinstance(value, BaseModel):
-        return BaseModel.__iter__(value)
+def direct_parts(value: Any) -> Iterator[tuple[Any, Any]]:
+    """Iterate over the direct parts of a value, each with its key, index or field name."""
+    # The commonest types come first, because it is slow to check for a model.
+    if type(value) is list:
+        return enumerate(value)
     if isinstance(value, dict):
         return iter(value.items())
+    if isinstance(value, RootModel):
+        return direct_parts(value.root) if isinstance(value.root, dict | list) else iter(value)
+    if isinstance(value, BaseModel):
+        return BaseModel.__iter__(value)
     if is_dataclass(value) and not isinstance(value, type):
         return ((field.name, getattr(value, field.name, None)) for field in fields(value))
     return enumerate(value if isinstance(value, list | tuple | set | frozenset | deque) else ())
@@ -257,7 +261,7 @@ def _sets_in(value: Any) -> Iterator[Any]:
     if isinstance(value, set | frozenset):
         yield value
     if type(value) not in (dict, list) or not packed_natively(value):
-        for _, part in _members(value):
+        for _, part in direct_parts(value):
             if type(part) not in SCALARS:
                 yield from _sets_in(part)
 
@@ -270,7 +274,7 @@ def _sorted_sets(value: Any, *, sorts_numbers: bool = False) -> Any:
     if isinstance(value, BaseModel):
         return convert(plain_fields(value))
     if isinstance(value, dict) or (is_dataclass(value) and not isinstance(value, type)):
-        return {key: convert(item) for key, item in _members(value)}
+        return {key: convert(item) for key, item in direct_parts(value)}
     if isinstance(value, list | tuple | deque):
         container = deque if isinstance(value, deque) else list
         return container(map(convert, value))

@@ -6,28 +6,34 @@ Such a change is not stored. Every call is checked, because the mistake may be i
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial, wraps
 from traceback import FrameSummary, StackSummary
 from types import CodeType
 from typing import Any, Final
 
+import msgspec
+from ormsgpack import packb
+
 from raytx.actors.runtime.handler_state.quantities import Hold
 from raytx.actors.runtime.handler_state.state import Pairs, State, decode_value, encode_value
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
 from raytx.actors.runtime.handlers.operation import Operation
+from raytx.app_code.coroutines import CallSite
 from raytx.app_code.user_code import app_line
 from raytx.definitions.no_result import NoResult
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.hazards.rules import Hazard, HazardRules
 from raytx.values.boxes import unboxed
 from raytx.values.comparison import fields_of, is_record
-from raytx.values.plain import SCALARS, parts_of
-from raytx.values.value_types import packed_natively
+from raytx.values.plain import SCALARS, direct_parts
+from raytx.values.value_types import NATIVE_ONLY
 from raytx.wire.step_names import StepKind
 
 _CONTAINERS: Final = (dict, list, set, tuple, bytearray)
 _OWN_MODULES: Final = (__name__, State.__module__, Mapping.__module__)
+# This is unique like `id`, but calls no audit hooks, of which a Ray worker has several.
+_identity_of: Final = object.__hash__
 _LOST: Final = (
     "a handler changes its copy of a value, but does not store the change{}: assign the changed "
     "value back with `state[key] = value`, or copy the value first if you use it only as scratch "
@@ -98,15 +104,14 @@ def _watching(
     return call
 
 
-@dataclass(slots=True)
-class _Copy:
+class _Copy(msgspec.Struct, gc=False):
     """A value in the handler's hands, with its content when it was last read or stored."""
 
     key: str
     value: Any
     content: bytes
     code: CodeType
-    line: int
+    offset: int
 
     def has_changed(self) -> bool:
         content = _content(self.value)
@@ -116,12 +121,13 @@ class _Copy:
         return not (content and self.content) or decode_value(content) != decode_value(self.content)
 
     def describe(self) -> str:
-        frame = FrameSummary(self.code.co_filename, self.line, self.code.co_name)
+        line = CallSite(self.code, self.offset).line
+        frame = FrameSummary(self.code.co_filename, line, self.code.co_name)
         return _LOST.format(app_line(StackSummary([frame])))
 
 
 class _WatchedState(State):
-    """`copies` has the values that can change, by their `id`."""
+    """`copies` has the values that can change, by their identity."""
 
     __slots__ = ("_ids_by_key", "_state", "copies")
 
@@ -138,12 +144,13 @@ class _WatchedState(State):
 
     def __setitem__(self, key: str, value: Any) -> None:
         self._state[key] = value
-        if self.copies and self.copies.pop(id(value), None) is None:
+        copies = self.copies
+        if copies and copies.pop(_identity_of(value), None) is None:
             # A new value for a key may have been computed from any copy of the old one.
             self._forget(key)
-        if self.copies:
+        if copies and not _is_flat(value):
             for part in _parts(value):
-                self.copies.pop(id(part), None)
+                copies.pop(_identity_of(part), None)
         self._watch(key, value)
 
     def __delitem__(self, key: str) -> None:
@@ -182,14 +189,16 @@ class _WatchedState(State):
                 del self.copies[identity]
 
     def _watch(self, key: str, value: Any) -> Any:
-        if type(value) not in SCALARS and _can_change(value) and id(value) not in self.copies:
-            frame = sys._getframe()  # noqa: SLF001 - `inspect.stack` would read the source files
-            while frame.f_back and frame.f_globals.get("__name__") in _OWN_MODULES:
+        kind = type(value)
+        if kind in SCALARS or not (kind in _CONTAINERS or _can_change(value)):
+            return value
+        identity = _identity_of(value)
+        if identity not in self.copies:
+            frame = sys._getframe(2)  # noqa: SLF001 - `inspect.stack` would read the source files
+            while frame.f_globals.get("__name__") in _OWN_MODULES and frame.f_back:
                 frame = frame.f_back
-            self.copies[id(value)] = _Copy(
-                key, value, _content(value), frame.f_code, frame.f_lineno
-            )
-            self._ids_by_key.setdefault(key, []).append(id(value))
+            self.copies[identity] = _Copy(key, value, _content(value), frame.f_code, frame.f_lasti)
+            self._ids_by_key.setdefault(key, []).append(identity)
         return value
 
 
@@ -197,19 +206,37 @@ def _can_change(value: Any) -> bool:
     return isinstance(value, _CONTAINERS) or is_record(value)
 
 
+def _is_flat(value: Any) -> bool:
+    """Recognize the commonest values that have no containers or records within them."""
+    kind = type(value)
+    if kind is list or kind is dict:
+        return SCALARS.issuperset(map(type, value if kind is list else value.values()))
+    return kind in SCALARS
+
+
 def _parts(value: Any) -> list[Any]:
-    return [part for _, part in parts_of(value) if _can_change(part)]
+    """Return an acyclic value, and its parts at any depth that are not scalars."""
+    parts = [value]
+    # The loop also visits the parts that it appends.
+    for part in parts:
+        for _, member in direct_parts(part):
+            if type(member) not in SCALARS:
+                parts.append(member)
+    return parts
 
 
 def _content(value: Any) -> bytes:
-    with suppress(Exception):
-        return packed_natively(value) or encode_value("", value)
+    try:
+        return packb(value, None, NATIVE_ONLY)
+    except TypeError:
+        with suppress(Exception):
+            return encode_value("", value)
     return b""
 
 
 def _contains(result: Any, value: Any) -> bool:
     """Compare by value, because pydantic copies the containers that it validates."""
     with suppress(Exception):
-        parts = _parts(unboxed(result))
+        parts = filter(_can_change, _parts(unboxed(result)))
         return any(value in (part, is_record(part) and fields_of(part)) for part in parts)
     return False

@@ -13,6 +13,7 @@ LOST = [
     'for account in state.values(): account["balance"] = 0',
     'for _, account in state.scan("a"): account.popitem()',
     'account = state["ann"]; state["ann"] = account; account["balance"] = 0',
+    'account = state["ann"]; account["balance"] = 0; state["total"] = {"balance": 0}',
     'state["ann"]["balance"] = 0; state["ann"] = state["ann"]',
     'rows = [state["ann"] for _ in range(500)]; state["ann"]["balance"] = 0',
 ]
@@ -22,6 +23,7 @@ KEPT = [
     'account = state["ann"]; account["balance"] = 0; state["ann"] = account',
     'account = state["ann"]; account["balance"] = 0; state["ann"] = {**account}',
     'account = state["ann"]; account["balance"] = 0; state["closed"] = [account]',
+    'account = state["ann"]; account["balance"] = 0; state["all"] = {"closed": [(1, account)]}',
     'account = state["ann"]; account["balance"] = 0; result = account',
     'state["ann"].clear(); result = Refused("NO")',
     'state.pop("ann").clear()',
