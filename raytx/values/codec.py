@@ -106,6 +106,7 @@ _NATIVE_AND_TUPLES: Final = NATIVE_ONLY & ~OPT_PASSTHROUGH_TUPLE
 _USES_OF_SERIALIZERS: Final = ((False, False), (True, False), (True, True))
 # How many combinations of unset fields a codec remembers. A default factory may produce any number.
 _DEFAULTS_MAX: Final = 64
+_READ_BACK_UNCHANGED: Final = (str, int, bool)
 _TOO_DEEP: Final = f"the value is nested deeper than {NESTING_MAX} levels"
 
 
@@ -219,6 +220,9 @@ class Codec:
 
     def encode_returned(self, value: Any) -> bytes:
         """Like `encode`, but also accepts a different model with the declared model's fields."""
+        is_bare_scalar = type(value) is self.annotation and type(value) in _READ_BACK_UNCHANGED
+        if is_bare_scalar and (payload := self.shortcut(value)):
+            return payload
         try:
             return self.encode(value, is_result=True)[0]
         except ValueError:
