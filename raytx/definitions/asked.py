@@ -165,8 +165,8 @@ class Asked:
     __slots__ = (
         "_counts", "_lost", "_misuses", "_open_blocks", "_starts", "abandoned", "awaitables",
         "blocks", "branches", "direct_bytes", "direct_steps", "events", "fatal", "flows",
-        "gather_depth", "generator_attempts", "has_branch_contexts", "has_log", "is_child",
-        "is_closing_branches", "is_replaying", "is_running", "key", "limit", "now_ms",
+        "gather_depth", "generator_attempts", "has_branch_contexts", "has_dropped_line", "has_log",
+        "is_child", "is_closing_branches", "is_replaying", "is_running", "key", "limit", "now_ms",
         "parks_on_fault", "performs", "raised", "replaced", "steps", "targets", "times_branches",
         "undone", "unnamed_step",
     )  # fmt: skip
@@ -185,6 +185,7 @@ class Asked:
         self.key = key
         # Only a shard writes log lines; the tools that rerun a flow do not.
         self.has_log = False
+        self.has_dropped_line = False
         self.now_ms = 0
         self.steps: list[FlowStep] = []
         self.performs: list[FlowStep] = []
@@ -614,8 +615,12 @@ class Asked:
         # Refuse outside of the handler, so that the traceback has only the caller's error.
         return self.refuse(problem)
 
-    def is_silent(self) -> bool:
-        return self.is_replaying or not self.is_running or not self.has_log
+    def drops_line(self) -> bool:
+        """Whether to drop the line that the function is writing to `Tx.log`."""
+        if self.is_replaying or not self.is_running:
+            return True
+        self.has_dropped_line = not self.has_log
+        return self.has_dropped_line
 
     def track[T](
         self, coroutine: Coroutine[Any, Any, T], origin: CallSite | FlowStep

@@ -167,7 +167,7 @@ class Tx:
     @property
     def log(self) -> FlowLogger:
         """A loguru logger whose lines carry the transaction id. It is silent during replay."""
-        return flow_logger(self._id, self._asked.is_silent)
+        return flow_logger(self._id, self._asked.drops_line)
 
     @overload
     def step[*Arguments, ResultT](
