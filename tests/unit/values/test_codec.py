@@ -469,7 +469,13 @@ def test_remembered_notes_give_the_same_payloads_as_a_search() -> None:
     assert len(remembering._notes_by_defaults) >= 2
 
 
-@pytest.mark.parametrize("value", ["", "é" * 40, "a" * 70_000, 0, -33, 2**64 - 1, 2**64, True])
+@pytest.mark.parametrize("value", ["", "é" * 40, "a" * 70_000, 0, -33, 2**64 - 1, True])
 def test_a_returned_scalar_has_the_payload_that_a_search_finds(value) -> None:
     codec = codec_of(type(value))
     assert codec.encode_returned(value) == codec.encode(value, is_result=True)[0]
+
+
+@pytest.mark.parametrize("value", [2**64, "\ud800"])
+def test_a_returned_scalar_that_msgpack_cannot_hold_is_refused(value) -> None:
+    with pytest.raises(ValueError, match=r"64 bits|surrogate"):
+        codec_of(type(value)).encode_returned(value)
