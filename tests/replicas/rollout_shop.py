@@ -1,4 +1,4 @@
-"""An app for rolling upgrades: a database, a provider, state, and orders that sleep."""
+"""An app for rolling upgrades: a database, a provider, state, sleepers, a batch and turns."""
 
 import os
 from datetime import timedelta
@@ -8,7 +8,7 @@ from psycopg import Connection
 from pydantic import BaseModel
 
 import raytx
-from raytx import Abort, App, Call, Event, Flow, State, Tx
+from raytx import Abort, App, BatchResult, Call, Event, Flow, State, Turns, Tx
 
 SCHEMA = "CREATE TABLE entries (name text, what text)"
 verdict = Event("verdict", bool)
@@ -18,6 +18,14 @@ class Purchase(BaseModel):
     name: str
 
 
+class QueuedPurchase(Purchase):
+    queue: str
+
+
+class Purchases(BaseModel):
+    orders: list[QueuedPurchase]
+
+
 class Entries(raytx.DatabaseService):
     name = "entries"
     transaction_isolation = "READ COMMITTED"
@@ -25,6 +33,10 @@ class Entries(raytx.DatabaseService):
 
     def transact_add(self, db: Connection, entry: tuple[str, str]) -> None:
         db.execute("INSERT INTO entries VALUES (%s, %s)", entry)
+
+    def query_count(self, db: Connection, name: str) -> int:
+        [(count,)] = db.execute("SELECT count(*) FROM entries WHERE name = %s", [name])
+        return count
 
 
 class Sales(raytx.SerializableService):
@@ -75,14 +87,26 @@ async def buy(tx: Tx, order: Purchase) -> None:
     await tx.step("entries.add", (order.name, "sold"))
 
 
-def _flow(run, services, **options):
+async def buy_in_turn(tx: Tx, order: QueuedPurchase) -> None:
+    """Number the orders of a queue. If two held its turn at once, they would get one number."""
+    await turns.take(tx, order.queue)
+    number = await tx.step(entries.query_count, order.queue)
+    await buy(tx, Purchase(name=order.name))
+    await tx.step("entries.add", (order.queue, str(number)))
+
+
+async def buy_all(tx: Tx, batch: Purchases) -> None:
+    orders = {order.name: order for order in batch.orders}
+    tx.start_all(queued, orders, key="report", then=reporting, input=BatchResult())
+
+
+async def report(tx: Tx, result: BatchResult) -> None:
+    await tx.step("entries.add", ("report", f"{result.committed} committed"))
+
+
+def _flow(run, services, model=Purchase, **options):
     return Flow(
-        name=run.__name__,
-        input=Purchase,
-        run=run,
-        services=services,
-        deadline_ms=300_000,
-        **options,
+        name=run.__name__, input=model, run=run, services=services, deadline_ms=300_000, **options
     )
 
 
@@ -90,6 +114,10 @@ entries = Entries()
 do = _flow(reserve, [entries])
 undo = _flow(release, [entries])
 services = [entries, Sales(), FiledCards(), raytx.Subflow(do=do, undo=undo)]
-app = App(services, [_flow(buy, services, events=[verdict]), do, undo])
+turns = Turns()
+queued = _flow(buy_in_turn, [turns, *services], QueuedPurchase, events=[verdict])
+reporting = _flow(report, [entries], BatchResult)
+batch_flows = [_flow(buy_all, [], Purchases), queued, reporting]
+app = App([turns, *services], [_flow(buy, services, events=[verdict]), do, undo, *batch_flows])
 # This app cannot finish the open orders.
-unfit_app = App(services, [do, undo])
+unfit_app = App([turns, *services], [do, undo])

@@ -16,8 +16,10 @@ from raytx.cli.main import cli
 from raytx.storage.migrations.formats import data_version
 from raytx.testing.postgres_server import PostgresServer
 from replicas import rollout_shop
+from replicas.rollout_batch import RolloutBatch
 from replicas.rollout_orders import RolloutShop
 from tests.earlier_releases import CURRENT, PREVIOUS, ReleaseSite
+from tests.steady_load import repeating
 from tests.story_output import say
 
 # Each command, with its exit code on a running and on a stopped deployment of that release.
@@ -81,14 +83,21 @@ def test_replicas_roll_forward_from_the_previous_release(shop):
     (old,) = shop.site.add(PREVIOUS)
     shop.connect()
     sleepers = shop.sleepers()
+    batch = RolloutBatch(shop)
+    holder = batch.hold_a_turn()
     before = data_version(shop.place)
     shop.site.add(CURRENT)
     assert data_version(shop.place) == before
-    with shop.under_load("forward"):
+    with shop.under_load("forward"), repeating(batch.buy, 1):
+        batch.start()
+        batch.check_that_it_is_open("before the takeover")
         assert old.stop() == 0
-    assert data_version(shop.place) == (__version__, 29) != before
+        batch.buy()
+        batch.check_that_it_is_open("after the takeover")
+    assert data_version(shop.place) == (__version__, 31) != before
+    shop.wake([holder])
     shop.wake(sleepers)
-    shop.check_books()
+    shop.check_books(other_entries=batch.finish())
     say(shop.site.raytx(CURRENT, "audit"))
 
 
