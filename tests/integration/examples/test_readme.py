@@ -44,6 +44,19 @@ async def main():
 with connect("pay-data", app="cards:app", in_process=True):
     asyncio.run(main())
 """
+# The web app starts first, and takes a request while the deployment is still starting.
+WEB_APP_FIRST = """
+import subprocess
+import sys
+from starlette.testclient import TestClient
+from web import api
+
+with TestClient(api) as web, subprocess.Popen([sys.executable, *sys.argv[1:]], stdout=2) as up:
+    try:
+        print(web.put("/charges/alan", json={"card": "tok_1", "amount_minor": 5}).json())
+    finally:
+        up.terminate()
+"""
 SHOP = """
 import asyncio
 import httpx2
@@ -77,6 +90,14 @@ def test_the_charges_print_the_same_output_twice_and_serve_their_clients(tmp_pat
     assert run(tmp_path, "pay.py") == OUTPUTS["pay"]
     assert run(tmp_path, "pay.py") == OUTPUTS["pay"]
     assert run(tmp_path, "-c", CHARGES) == ["{'paid': True, 'code': ''}", "DECLINED"]
+
+
+def test_the_web_app_waits_for_a_deployment_that_starts_after_it(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    page = (ROOT / "docs/how-to/submit.md").read_text()
+    (up,) = re.findall(r"Run `raytx (up .*?)`", page)
+    printed = run(tmp_path, "-c", WEB_APP_FIRST, *RAYTX, *shlex.split(up))
+    assert printed == ["{'paid': True, 'code': ''}"]
 
 
 @pytest.mark.slow
