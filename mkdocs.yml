@@ -40,6 +40,7 @@ nav:
       - tutorial/deploy.md
   - Build:
       - Basics:
+          - how-to/long-lived-order.md
           - how-to/own-databases.md
           - how-to/call-a-provider.md
           - how-to/wait-for-approval.md
@@ -51,7 +52,7 @@ nav:
           - how-to/batches.md
           - how-to/final-calls.md
       - Databases:
-          - how-to/long-lived-order.md
+          - how-to/direct-steps.md
           - how-to/existing-code.md
           - how-to/django.md
           - how-to/mysql.md

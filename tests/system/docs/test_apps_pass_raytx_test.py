@@ -43,7 +43,7 @@ queued = faked(queued_orders.order, order, FakeRabbit())
 # The tests of their pages give these apps their servers.
 NEED_SERVERS = {"ordering", "points", "queued_orders", "web_stock", "two_databases"}
 NEED_SERVERS |= {"warehouse", "orm_warehouse", "two_banks", "purchase", "books", "test_ordering"}
-NEED_SERVERS |= {"sales", "selling", "substitutes", "kits", "checkout", "subscriptions"}
+NEED_SERVERS |= {"sales", "selling", "substitutes", "kits", "checkout", "subscriptions", "moving"}
 DEFINED = {name for name, text in EXAMPLES.items() if re.search(r"\napp = (App|with_f)", text)}
 APPS = [
     f"{name}:app" for name in [*sorted(DEFINED - NEED_SERVERS), "marketplace", "divided_accounts"]

@@ -87,6 +87,11 @@ RUN_BY = {
         "purchase:purchase --only",
         "purchase:purchase --seconds",
     ],
+    "databases/development/test_moving_guide.py": [
+        "-- moving.sql",
+        "raytx test moving:app",
+        "--app moving:app",
+    ],
     "databases/mysql/test_mysql_backups.py": [
         "CLONE LOCAL",
         "--source-data",
