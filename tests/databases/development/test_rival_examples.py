@@ -34,6 +34,7 @@ from raytx.testing import ContractReport
 from raytx.testing.contract import flows
 from raytx.testing.race_check import with_races
 from raytx.testing.run_all import CheckPlan, run_all
+from raytx.testing.simulation.databases import rival_examples
 from raytx.testing.simulation.databases.real_jobs import RealJobs
 from raytx.testing.simulation.databases.real_runs import Servers
 from raytx.values.codec import encode_plain
@@ -166,6 +167,20 @@ def test_a_later_read_of_another_table_does_not_take_the_blame(check, free):
     schema = f"{SCHEMA} UPDATE courses SET free = {free};"
     reports = check(flow_of("enrol", School(), steps, example=example), schema)
     assert "read with FOR UPDATE" in reports[0].warnings[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+def test_the_rivals_of_a_refund_are_found_by_the_rows_that_it_restores(check, monkeypatch):
+    surveyed = Mock(wraps=rival_examples._commits)
+    monkeypatch.setattr(rival_examples, "_commits", surveyed)
+    school = School()
+    is_seated = "SELECT count(*) FROM seats WHERE pupil = :pupil"
+    enrol = flow_of("enrol", school, [[TAKE, SEAT]], example=example)
+    leave = flow_of("leave", school, [[is_seated, TAKE.replace("-", "+")]], example=example)
+    assert hazards_of(check(enrol, f"{SCHEMA} UPDATE courses SET free = 99", [leave])) == ""
+    orders = [call.args[2][-1] for call in surveyed.call_args_list]
+    assert [order.example for order in orders if order.flow == "leave"] == list(range(16))
 
 
 class Office(School):

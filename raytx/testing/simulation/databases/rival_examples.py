@@ -71,15 +71,33 @@ def _survey(
 ) -> dict[_Touch, list[int]]:
     """Run each example alone, and return the numbers of those that commit, by what they touch."""
     wanted = defaultdict[_Touch, list[int]](list)
+    may_undo = bool(before)
     for number in range(_EXAMPLES_MAX):
         rivals = [len(numbers) for (place, _), numbers in wanted.items() if not place.column]
         if number >= EXAMPLES and min(rivals, default=0) >= _RIVALS:
             break
         orders = [*(one.order(number) for one in before), Order(workload.flow.name, number)]
-        if _commits(workload, real, orders):
-            for touch in dict.fromkeys(_touches(initial, real.contents())):
-                wanted[touch].append(number)
+        touches = _touches_of(workload, real, orders, initial)
+        if may_undo and touches and not _changed_rows(touches):
+            # A refund restores the rows that its purchase has changed, and so it wants those too.
+            restored = _changed_rows(_touches_of(workload, real, orders[:-1], initial))
+            may_undo = bool(restored)
+            touches += restored
+        for touch in touches:
+            wanted[touch].append(number)
     return wanted
+
+
+def _touches_of(
+    workload: Workload, real: RealDatabases, orders: list[Order], initial: _ByService
+) -> list[_Touch]:
+    if not _commits(workload, real, orders):
+        return []
+    return list(dict.fromkeys(_touches(initial, real.contents())))
+
+
+def _changed_rows(touches: list[_Touch]) -> list[_Touch]:
+    return [(place, key) for place, key in touches if not place.column]
 
 
 def _commits(workload: Workload, real: RealDatabases, orders: list[Order]) -> bool:
