@@ -83,6 +83,18 @@ def reporting_to(follower: Callable[[str], None]) -> Iterator[None]:
 
 
 @contextmanager
+def labelled(label: str) -> Iterator[None]:
+    """Begin each line of the block's progress with a label."""
+    budget = _current.get()
+
+    def report(progress: str) -> None:
+        budget.report(progress and f"{label}: {progress}")
+
+    with within(replace(budget, report=report)):
+        yield
+
+
+@contextmanager
 def limited(seconds: float) -> Iterator[None]:
     """Give the block this much time. Whatever it leaves goes to the work after it."""
     with within(replace(_current.get(), until_s=monotonic() + seconds)):

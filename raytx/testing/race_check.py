@@ -71,8 +71,8 @@ def _suspicions(
             databases = stack.enter_context(opening)
             jobs = RealJobs(lambda: databases)
         found = jobs.results(jobs.submit((name, _races) for name in flows))
-        for name in flows:
-            checkpoint(f"{name}: concurrent examples")
+        for number, name in enumerate(flows, 1):
+            checkpoint(f"{name}: concurrent examples, flow {number} of {len(flows)}")
             yield from next(found)
 
 

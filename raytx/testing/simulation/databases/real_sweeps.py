@@ -36,8 +36,10 @@ class RealSweeps:
         self.look_ahead(flows)
         jobs = [self._faultless[flow] for flow in flows]
         found = self.jobs.results(jobs, attrgetter("has_failed"))
-        for flow, runs in zip(flows, found, strict=False):
-            checkpoint(f"{flow}: crash sweep, {len(runs.results)} runs without faults")
+        for number, flow in enumerate(flows, 1):
+            checkpoint(f"{flow}: runs without faults, flow {number} of {len(flows)}")
+            if (runs := next(found, None)) is None:
+                return
             run = partial(self._run_trials, flow)
             sampled = SampledSweep(run, is_local=True, width=self.jobs.processes)
             sampled.begin_with(runs, self.jobs.real().workload_of(flow), pairs_max)
