@@ -128,10 +128,10 @@ def test_the_scenario_of_the_cancel_fails_without_turns(folder):
 
 def test_the_app_passes_a_strict_test(default_server, folder):
     words = [*command("raytx test moving:app"), "--postgres", default_server.url]
-    program = [sys.executable, *words, "--seconds", "1e-9"]
+    program = [sys.executable, *words]
     ended = subprocess.run(program, cwd=folder, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
-    assert ended.stdout.endswith(block_with("raytx test moving:app").partition("[...]\n")[2])
+    assert ended.stderr.endswith(block_with("raytx test moving:app").partition("[...]\n")[2])
 
 
 def test_the_routes_start_first_and_show_each_way_to_abort(web):
