@@ -17,8 +17,8 @@ from raytx.loadgen.chaos.ray_cluster import free_port
 from tests.signals import send_signal
 
 # The commit and the version of the previous release.
-PREVIOUS: Final = "a74f8558"
-PREVIOUS_VERSION: Final = "0.11.0"
+PREVIOUS: Final = "1a25c19d"
+PREVIOUS_VERSION: Final = "0.12.0"
 # Stands for the working tree.
 CURRENT: Final = "current"
 PATIENCE_S: Final = 120.0

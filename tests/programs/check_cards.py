@@ -1,12 +1,11 @@
 """The released manual's examples with a card provider or their own database."""
 
 from datetime import timedelta
-from unittest.mock import Mock
 
 import pytest
 from psycopg import Connection
 
-from raytx import Abort, App, Flow, connect
+from raytx import App, Flow
 from raytx.testing import given
 
 CHARGE = {"card": "tok_1", "amount_minor": 5}
@@ -42,12 +41,6 @@ def test_the_parts_of_an_incomplete_kit_go_back(with_sales):
     assert stock(ended) == STOCK | {"candle": 49}
 
 
-def test_each_pledge_is_collected(load):
-    campaign = {"name": "gala", "pledges": {"ann": CHARGE, "bob": CHARGE}}
-    ended = given(load("pledges").app).submitted("collect", campaign).expect("COMMITTED")
-    assert ended.captured("cards") == 10
-
-
 def test_a_card_is_charged_each_night(load):
     assert given(load("nightly").app).lasting(timedelta(days=7)).run().captured("cards") == 800
 
@@ -68,19 +61,3 @@ def test_every_member_pays_the_dues_once(load):
     app = App(flows=[flow])
     ended = given(app).submitted(flow, {"members": ["ann", "ann"]}).expect("COMMITTED")
     assert ended.captured("cards") in {10, 12}
-
-
-@pytest.mark.parametrize(("code", "ending"), [("", "capture"), ("SOLD_OUT", "void")])
-def test_a_blocking_sdk_captures_or_voids_its_authorization(load, code, ending):
-    async def pay(tx, charge):
-        await tx.step(cards.prepare_charge, charge)
-        if code:
-            raise Abort(code)
-
-    sdk = Mock(**{"authorize.return_value": {"approved": True, "id": "a1"}})
-    cards = load("blocking_cards").BlockingCards(sdk)
-    flow = Flow(name="pay", input=load("cards").Charge, run=pay, services=[cards])
-    with connect("data", app=App(flows=[flow]), in_process=True) as client:
-        assert client.submit(flow, CHARGE).applied().answer().code == code
-    assert [name for name, _, _ in sdk.method_calls] == ["authorize", ending]
-    assert len({options["idempotency_key"] for _, _, options in sdk.method_calls}) == 2

@@ -13,8 +13,9 @@ from raytx import connect
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examples")]
 SHOP_URL = "postgresql://shop@localhost/shop"
 SCRIPTS = ["trip", "travel", "order", "two_banks", "pay"]
-# One app for each kind of step: holds, providers, chains, sagas and HTTP participants.
-APPS = ["approvals", "checkout", "memberships", "payments", "points_for_tests"]
+# One app for each of holds, providers, final calls, batches, sagas and HTTP participants.
+APPS = ["approvals", "checkout", "payouts", "subscriptions", "payments", "points_for_tests"]
+SCHEMAS = {"checkout": "sales.sql", "subscriptions": "accounts.sql"}
 
 
 def test_every_script_whose_output_is_shown_has_a_check():
@@ -80,7 +81,7 @@ def test_the_tests_in_the_manual_pass(server, user, examples):
 
 @pytest.mark.parametrize("name", APPS)
 def test_an_app_passes_raytx_test(user, name):
-    schema = "--schema sales.sql" if name == "checkout" else ""
+    schema = f"--schema {SCHEMAS[name]}" if name in SCHEMAS else ""
     printed = user.shell.run(f"raytx test {name}:app {schema} --seconds 1e-9 --workers 1 --json")
     assert any("COMMITTED" in sweep["outcomes"] for sweep in json.loads(printed)["sweeps"].values())
 

@@ -6,16 +6,13 @@ import tempfile
 from pathlib import Path
 
 from manual import Manual
-from release.upgrade_steps import upgrade_apps, upgraded_examples
+from release.upgrade_steps import upgraded_examples
 from tests.earlier_releases import PREVIOUS, PREVIOUS_VERSION, source_of
 
 
 class ReleasedManual(Manual):
     def __init__(self, folder: Path) -> None:
-        root = source_of(PREVIOUS, folder)
-        for part in ("docs", "raytx/cli/templates"):
-            upgrade_apps(root / part)
-        super().__init__(root)
+        super().__init__(source_of(PREVIOUS, folder))
         self.version = PREVIOUS_VERSION
         files = self.root.glob("docs/examples/*.py")
         self.examples |= {file.stem: file.read_text() for file in files}

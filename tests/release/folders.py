@@ -6,4 +6,4 @@ FOLDERS = {
     path.name.partition("-")[2]: path for path in sorted(Path(__file__).parent.glob("*.*.*-*"))
 }
 # The release whose names, commands, routes and envelopes are pinned.
-PINNED = "a74f8558"
+PINNED = "1a25c19d"

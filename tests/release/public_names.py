@@ -37,6 +37,8 @@ MODULES: dict[str, list[str] | None] = {
 }
 # Internal members; the manual uses these words for something else
 INTERNAL = frozenset({"create", "mishaps", "of", "traffic"})
+# In the pinned release, these members only raise an error that names their successors.
+_REMOVED = frozenset({"Call.key"})
 # Other pages than the Python reference list the members of these classes.
 _WITH_OWN_PAGES = ("Settings", "Service")
 _SECTION = re.compile(r"(?ms)^### [\w.]+\.(\w+)\n(.*?)(?=^##? |^### |\Z)")
@@ -224,6 +226,8 @@ class Shown:
         return found
 
     def _has_member(self, owner: str, member: str) -> bool:
+        if f"{owner}.{member}" in _REMOVED:
+            return False
         if owner == "ErrorCode":
             return f"E_{member}" in self.words
         if owner.endswith(_WITH_OWN_PAGES) and member in self._quoted:

@@ -1,4 +1,4 @@
-"""The commands and flags that the manual of 0.11.0 shows still work."""
+"""The commands and flags that the manual of 0.12.0 shows still work."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from release.command_line import commands, parse
 from release.folders import FOLDERS, PINNED
-from release.upgrade_steps import upgraded_commands
+from release.upgrade_steps import upgraded_command_line, upgraded_commands
 
 LINES = (FOLDERS[PINNED] / "command_lines.txt").read_text(encoding="utf-8").splitlines()
 
@@ -91,7 +91,7 @@ def test_a_changed_flag_is_detected(change: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("line", LINES)
 def test_every_documented_command_line_parses(line: str) -> None:
-    assert parse(line)
+    assert parse(upgraded_command_line(line))
 
 
 @pytest.mark.parametrize("line", ["raytx up --shard 2", "raytx show", "raytx list --limit many"])

@@ -1,4 +1,4 @@
-"""Either raytx or a web app's middleware may still be that of release 0.11.0."""
+"""Either raytx or a web app's middleware may still be that of release 0.12.0."""
 
 import json
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""`raytx dev` continues with the data in a release's new project, and the projects of 0.11.0 pass their own tests."""
+"""`raytx dev` continues with the data in a release's new project, and the projects of 0.12.0 pass their own tests."""
 
 import hashlib
 import json
@@ -11,21 +11,20 @@ from dev_terminal import RUNNING, dev_terminal
 from integration.user_programs import run
 from polling import until
 from release.folders import PINNED
+from release.older_projects import renew_code
 from release.projects import DATA, KINDS, RAYTX, buy, listed, unpacked
 from release.stored_formats import lost
-from release.upgrade_steps import upgrade_apps, upgrade_older_project
 
 pytestmark = pytest.mark.slow
-RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", PINNED]
+RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", "a74f8558", PINNED]
 
 
 @pytest.fixture(params=[(release, kind) for release in RELEASES for kind in KINDS], ids="-".join)
 def project(request, tmp_path, postgres_installed):
     release, kind = request.param
     with unpacked(release, kind, tmp_path) as folder:
-        upgrade_apps(folder / "shop")
         if release != PINNED:
-            upgrade_older_project(folder)
+            renew_code(folder / "shop")
         yield folder
 
 

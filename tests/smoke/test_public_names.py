@@ -1,4 +1,4 @@
-"""Every name that the manual of 0.11.0 shows remains, with its arguments, fields and methods."""
+"""Every name that the manual of 0.12.0 shows remains, with its arguments, fields and methods."""
 
 from __future__ import annotations
 
