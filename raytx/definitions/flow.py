@@ -233,7 +233,7 @@ class Flow[InputT: BaseModel = Any, ValueT = Any](Definition, Copyable):
             )
         return self.by_event[name]
 
-    def encode_value(self, value: Any) -> bytes:
+    def encode_value(self, value: ValueT) -> bytes:
         """Encode the return value of the flow's function.
 
         Raises:
