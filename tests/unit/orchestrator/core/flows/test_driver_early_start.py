@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from loguru import logger
 
+from raytx import Refused
+from raytx.app_code.time_limit import TookTooLongError
 from raytx.wire.messages import Kind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, flow_of, stock, take
 
@@ -33,6 +35,10 @@ async def logs_last(tx, order) -> None:
 
 async def has_bug(tx, order) -> None:
     await take(tx, order.n // 0)
+
+
+async def returns_refusal(tx, order):
+    return Refused("NO")
 
 
 def early_bench(function) -> FlowBench:
@@ -71,8 +77,22 @@ def test_a_repeated_key_writes_no_second_line_and_sends_nothing(function, logged
     assert bench.steps(Kind.PREPARE) == ["take"]
 
 
-def test_a_repeated_key_reports_no_second_fault() -> None:
-    bench = early_bench(has_bug)
+def test_a_flow_that_was_interrupted_no_longer_runs_for_a_repeated_key() -> None:
+    runs = []
+
+    async def hangs(tx, order) -> None:
+        runs.append(tx.transaction)
+        raise TookTooLongError
+
+    bench = early_bench(hangs)
+    bench.submit()
+    assert bench.said(bench.submit()) == ("ABORTED", "E_FLOW_FAILED")
+    assert set(runs) == {bench.id()}
+
+
+@pytest.mark.parametrize("function", [has_bug, returns_refusal])
+def test_a_repeated_key_reports_no_second_fault(function) -> None:
+    bench = early_bench(function)
     numbers = [bench.submit(), bench.submit()]
     assert [bench.said(number) for number in numbers] == [("ABORTED", "E_FLOW_FAILED")] * 2
     faults = [event.transaction for event in bench.events if event.event == "flow_failed"]
