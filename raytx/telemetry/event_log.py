@@ -143,6 +143,7 @@ EVENTS: Final = {
         "ask_failed": "an external call failed",
         "threads_busy": "external calls are waiting for the threads of `asyncio.to_thread`",
         "call_hangs": "the thread of an external call has outlasted `call_ms_max`",
+        "thread_outlives_step": "the thread of a prepare may outlast its step's last rollback",
         "faults_switched": "a program has switched a service's simulated faults",
         "reload_failed": "the new code was refused or failed to start",
         "dashboard_failed": "Ray's dashboard did not start; nothing else depends on it",

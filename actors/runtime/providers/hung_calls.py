@@ -25,6 +25,11 @@ PLACES_SHOWN_MAX: Final = 5
 # How long a thread that has outlived its call is awaited, or keeps its slot.
 THREADS_S_MAX = LATE_MS_MAX / 1_000
 THREADS_POLL_S = 0.1
+_OUTLIVES_STEP: Final = (
+    f"a thread of the prepare is still running after {THREADS_S_MAX / 60:g} min. If it reaches the "
+    "provider after the step's last rollback, nothing undoes its effect: look the step up there, "
+    "and give your SDK a timeout"
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -37,6 +42,8 @@ class _LeftCall:
     counts_until_s: float
     # The handler and its line, once the call has exceeded `call_ms_max`.
     place: str = ""
+    # Whether the thread may still act after the last rollback, and nobody has been warned yet.
+    may_outlive_step: bool = False
 
 
 class HungCalls:
@@ -59,6 +66,7 @@ class HungCalls:
         if not self._left:
             loop.call_later(THREADS_POLL_S, self._look)
         call = _LeftCall(jobs, handler, kept, jobs.due_s, loop.time() + THREADS_S_MAX)
+        call.may_outlive_step = handler.startswith("prepare_")
         self._left.setdefault(key, []).append(call)
 
     def obstacle(self, key: Key, handler: str) -> str:
@@ -100,15 +108,22 @@ class HungCalls:
             self._free(call)
         if is_running and not call.place and now_s >= call.hangs_from_s:
             call.place = f"{call.handler}{call.jobs.line()}"
-            log_event(
-                "call_hangs",
-                level="WARNING",
-                transaction=key[0],
-                service=self._service,
-                step=key[1],
-                message=f"a thread hangs in {call.place}: {GIVE_SDK_TIMEOUT}",
-            )
+            self._warn("call_hangs", key, f"a thread hangs in {call.place}: {GIVE_SDK_TIMEOUT}")
+        if is_running and call.may_outlive_step and now_s >= call.counts_until_s:
+            call.may_outlive_step = False
+            self._warn("thread_outlives_step", key, _OUTLIVES_STEP)
         return is_running
+
+    def _warn(self, event: str, key: Key, message: str) -> None:
+        transaction, step = key
+        log_event(
+            event,
+            level="WARNING",
+            transaction=transaction,
+            service=self._service,
+            step=step,
+            message=message,
+        )
 
     def _free(self, call: _LeftCall) -> None:
         if call.claim is not None:
