@@ -112,6 +112,17 @@ class ByReference(Service):
         stay.books.release(f"{call.reference}.room")
 
 
+class ByRequest(ByReference):
+    """Its rollback would also release the room of a later order for the same stay."""
+
+    name = "by_request"
+
+    async def rollback_room(self, call: Call, stay: Stay, result: str | None) -> None:
+        stay.books.note("rollback", call.idempotency_key)
+        for room in stay.books.rooms():
+            stay.books.release(room)
+
+
 class ById(Service):
     name = "by_id"
     call_ms_max = CALL_MS
@@ -202,6 +213,7 @@ app = App(
         book_and_greet,
         _flow(by_reference, "by_reference"),
         _flow(by_reference, "sleeping", falls_back=True),
+        _flow(ByRequest(), "by_request"),
         _flow(ById(), "by_id"),
         _flow(without_keys, "without_keys"),
         _flow(without_keys, "sleeping_without_keys", falls_back=True),

@@ -430,8 +430,8 @@ SERVICES: Final = (
         (
             Edit(
                 f"{_OPERATION}.call_external",
-                "Call.of(command, undoes_unknown=unknown)",
-                "Call.of(command)",
+                ".of(command, undoes_unknown=unknown)",
+                ".of(command)",
             ),
         ),
         "purchase",

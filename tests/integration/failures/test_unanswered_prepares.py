@@ -88,6 +88,18 @@ def test_both_forms_of_rollback_leave_no_room(set_up, request, tmp_path):
         assert len(set(by_id["lost"].calls(kind))) == 1
 
 
+@pytest.mark.parametrize("set_up", SET_UPS[:2])
+def test_a_rollback_that_goes_by_its_request_spares_a_later_order(set_up, request, tmp_path):
+    with deployed(APP, set_up, request) as client:
+        books = start(client, "by_request", tmp_path, "lost")
+        until(lambda: still_open(client), [])
+        room = books.hold("later")
+        # This order's late rollback is due after any of the first order.
+        control = start(client, "by_reference", tmp_path, "lost")
+        until(lambda: len(control.calls("rollback")) > 2)
+    assert (len(books.calls("rollback")), books.rooms()) == (2, [room])
+
+
 @pytest.mark.parametrize("set_up", SET_UPS)
 def test_no_call_is_repeated_once_its_key_is_forgotten(set_up, request, tmp_path):
     with deployed(APP, set_up, request) as client:

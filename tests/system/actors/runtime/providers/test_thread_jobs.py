@@ -65,6 +65,7 @@ class SlowSdk(Service):
         await asyncio.gather(*(asyncio.to_thread(self.charge) for _ in range(33)))
 
     def rollback_plain(self, call: Call, request: Nothing, result: None) -> None:
+        assert call.reference == "order-pay"
         self.happened.append("refunded")
 
     rollback_to_thread = rollback_shielded = rollback_own_pool = rollback_burst = rollback_plain
@@ -139,6 +140,16 @@ async def test_it_waits_for_a_limited_time(sdk, thread, monkeypatch):
     await async_until(lambda: sdk.failures)
     calls.start(rollback)
     await async_until(lambda: sdk.happened, ["begun"] * 2)
+
+
+async def test_a_prepare_that_hangs_past_the_last_rollback_is_reported_once(
+    sdk, thread, events, monkeypatch
+):
+    monkeypatch.setattr(hung_calls, "THREADS_S_MAX", 2 * hung_calls.THREADS_POLL_S)
+    sdk.calls_on(thread).start(work(Kind.PREPARE, "plain"))
+    await async_until(lambda: "thread_outlives_step" in events)
+    await asyncio.sleep(3 * hung_calls.THREADS_POLL_S)
+    assert events.count("thread_outlives_step") == 1
 
 
 async def test_no_refusal_is_final_while_an_earlier_thread_may_still_charge(sdk, thread):
