@@ -123,6 +123,7 @@ def test_the_scenario_of_the_cancel_fails_without_turns(folder):
     program = [sys.executable, "-m", "pytest", "test_moving.py"]
     ended = subprocess.run(program, cwd=folder, capture_output=True, text=True, check=False)
     assert "FAILED test_moving.py::test_a_cancel_right_after" in ended.stdout
+    assert "NOT_CAPTURED" in ended.stdout
     assert "1 failed, 3 passed" in ended.stdout
 
 
@@ -141,6 +142,7 @@ def test_the_routes_start_first_and_show_each_way_to_abort(web):
         place_and_await_approval(web, "m1")
         assert post(web, "/moves", json=MOVE | {"id": "m1", "card": "other"}) == 409
         assert post(web, "/moves/m2/cancel") == 404
+        assert post(web, "/moves/m2/verdict?approved=true") == 404
         place_and_await_approval(web, "m2")
         assert post(web, "/moves", json=MOVE | {"id": "m3", "depots": ["empty"]}) == 202
         assert post(web, "/moves/m1/cancel") == 202
