@@ -120,7 +120,7 @@ SIMULATION_LAYERS = (
     *("schedule", "simulator", "search", "sweeps", "databases", "scenario"),
 )
 TESTING_LAYERS = (
-    *("budget", "clock", "fake_limits", "fakes", "outside", "benches"),
+    *("budget", "minimum", "clock", "fake_limits", "fakes", "outside", "benches"),
     *("disk", "postgres_server"),
     *("databases", *(f"databases.{name}" for name in SCRATCH_LAYERS)),
     *("private_databases", "temporary_servers"),
