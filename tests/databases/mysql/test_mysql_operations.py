@@ -15,6 +15,7 @@ from polling import WAIT_S
 
 # These operations are refused with these words.
 REFUSED = {
+    "procedure that commits": "swallowed_refusal",
     "procedure that rolls back": "swallowed_refusal",
     "temporary table": "temporary table",
     "named lock": "GET_LOCK",
