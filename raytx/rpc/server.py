@@ -35,6 +35,7 @@ from raytx.rpc.framing import (
     frame,
     leave_socket_to_parent,
 )
+from raytx.rpc.transport import shielded
 from raytx.storage.system import is_same_user, remove_socket, socket_path, this_host
 from raytx.telemetry.event_log import log_event
 from raytx.wire.address import ActorAddress
@@ -91,7 +92,7 @@ class Endpoint:
             )
         listening = self._servers[same_host]
         try:
-            server = await asyncio.shield(listening)
+            server = await shielded(listening)
         except OSError as error:
             log_event(
                 "not_listening",

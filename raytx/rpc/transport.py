@@ -94,7 +94,7 @@ class SharedCall[T]:
         if self._running is None:
             self._running = asyncio.ensure_future(self._call())
             self._running.add_done_callback(self._ended)
-        return await asyncio.shield(self._running)
+        return await shielded(self._running)
 
     def cancel(self) -> None:
         if self._running is not None:
@@ -103,6 +103,16 @@ class SharedCall[T]:
     def _ended(self, running: asyncio.Future[T]) -> None:
         self._running = None
         retrieve_exception(running)
+
+
+async def shielded[T](future: asyncio.Future[T]) -> T:
+    """Wait for a future, which goes on if the caller is cancelled.
+
+    After such a cancel, `asyncio.shield` would report the future's failure as uncaught, which ends
+    a client or a shard.
+    """
+    await asyncio.wait([future])
+    return future.result()
 
 
 def retrieve_exception(future: asyncio.Future[Any]) -> None:
