@@ -63,11 +63,11 @@ class Story:
         txn = self.client.submit("buy", order, key="void").outcome(WAIT_S).transaction
         self.page.goto(f"/transactions/{txn}")
         self.says("NO_VOID")
-        expect(self.page.get_by_role("link", name="Resolve charge…")).to_be_visible()
+        expect(self.page.get_by_role("link", name="Mark charge as done…")).to_be_visible()
         self.never_says("Nothing needs to be done")
         self.page.goto(f"/acts/new?act=resolve&id={txn}&step=charge")
         self.page.get_by_label("Recorded with your name").fill("ann")
-        self.confirm("Resolve")
+        self.confirm("Mark as done")
         self.says(f"{REASON} by ann")
         self.page.goto(f"/transactions/{txn}")
         expect(self.page.locator("h1 .state-aborted")).to_be_visible()

@@ -17,6 +17,7 @@ from raytx import (
     Event,
     Flow,
     Refused,
+    RetryPolicy,
     SerializableService,
     Service,
     State,
@@ -189,7 +190,8 @@ async def settle(tx: Tx, sale: Sale) -> None:
     if sale.then == "turn":
         await turns.take(tx, "account/7")
         await tx.wait(approved)
-    tx.after_commit(mail.perform_thank, sale)
+    # Without this pause, a parked step would soon be retried without an operator.
+    tx.after_commit(mail.perform_thank, sale, finish_retry=RetryPolicy(backoff_ms_max=3_600_000))
 
 
 @Flow.define(services=[])

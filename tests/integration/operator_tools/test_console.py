@@ -98,7 +98,7 @@ def retry_both(page, client, letters):
 
 def resolve_the_other(page, letters):
     page.goto(f"/transactions/{letters['nobody']}")
-    follow(page.get_by_role("link", name="Resolve post…"))
+    follow(page.get_by_role("link", name="Mark post as done…"))
     assert "by ann" in confirm(page, "posted by hand")
     page.goto("/acts")
     actions = [row.split("\t") for row in page.locator("tbody tr").all_inner_texts()]

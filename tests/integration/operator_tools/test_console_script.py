@@ -112,7 +112,7 @@ def test_the_console_works_without_javascript(site, address, browser):
     with opened_page(browser, address, java_script_enabled=False) as page:
         page.goto("/parked")
         expect(page.locator("#pause")).to_be_hidden()
-        follow(page.get_by_role("link", name="Resolve…"))
+        follow(page.get_by_role("link", name="Mark as done…"))
         page.get_by_label("Reason").fill("by hand")
         page.keyboard.press("Tab")
         page.keyboard.press("Tab")

@@ -136,7 +136,7 @@ def test_a_date_that_is_not_in_iso_8601_needs_its_format(tmp_path, form):
     assert list(found.starts_ns) == [minute * 60 * NS for minute in range(len(COUNTS))]
 
 
-@pytest.mark.parametrize("form", ["%Y", "%d %d", "%Q"])
+@pytest.mark.parametrize("form", ["%Y", "%Y %Y", "%Q"])
 def test_a_wrong_date_format_is_refused(tmp_path, form):
     with pytest.raises(DefiniteError, match=r"row 2: .* does not match --date-format"):
         read_arrivals(save(tmp_path, counted()), form=TableFormat(date_format=form))
