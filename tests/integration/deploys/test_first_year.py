@@ -137,6 +137,10 @@ def test_the_provider_charges_nobody_twice(tmp_path: Path) -> None:
 
         until(lambda: raytx(restored, "list", "--state", "open")["transactions"], [])
         assert charges() == sorted([*lost, "ed 500"])
+        # New orders are held until the loss is closed.
+        assert not raytx(restored, "status")["healthy"]
+        assert raytx(restored, "reconcile", "--close", "--yes")["closed"]
+        assert charges() == sorted([*lost, "ed 500"])
         assert raytx(restored, "status")["healthy"]
         assert raytx(restored, "audit")["ok"]
     finally:
