@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import signal
 import site
 from collections.abc import Callable, Generator
 from functools import cache
@@ -53,6 +54,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # A script's background job ignores SIGINT, and so would the commands that tests interrupt.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     path = config.getoption("--marks")
     # Only the main process writes marks, because workers send their reports to it.
     if path and not hasattr(config, "workerinput"):

@@ -72,6 +72,11 @@ class History:
                             finding = ["--not-served"] if one["overdue_event"] else []
                             self.billing.ask("retry", one["transaction"], *finding)
                         self._await_effect(one["transaction"])
+            # Scheduled runs wait until the loss is closed.
+            force = [] if follows_advice else ["--force"]
+            assert self.billing.ask("reconcile", "--close", "--yes", *force)["closed"]
+            self._pass(1)
+            self._settle()
         assert self.billing.run("audit").exit_code == 0
         return books
 
