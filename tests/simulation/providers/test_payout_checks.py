@@ -1,7 +1,7 @@
 """The workload `payouts.py` finds a bug that is planted in each rule for pivots."""
 
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from itertools import count
 from unittest.mock import patch
 
 import pytest
@@ -13,12 +13,14 @@ from raytx.orchestrator.core.policy import pivots, redrive_rules
 from raytx.orchestrator.core.policy.pivots import Protection
 from raytx.orchestrator.core.state import views
 from raytx.shared_policy import call_budget
-from raytx.testing.simulation.seeded_random import SeededRandom
-from simulation.payouts import Payouts, simulator
+from raytx.testing import Options
+from simulation.engine.operations import lost_orders
+from simulation.payouts import plan_of, simulator
 from simulation.planted import instead
 
 SEEDS_MAX = 1_000
 TWICE = "takes effect twice"
+PAID_TWICE = "pay is performed twice"
 ABORTED = "was served, with"
 
 
@@ -100,11 +102,24 @@ def test_a_planted_bug_is_found(name: str) -> None:
 
 
 def test_a_repeat_of_a_lost_order_that_pays_before_it_looks_for_receipts_is_found() -> None:
-    def run(seed):
-        options = replace(Payouts().draw(SeededRandom(seed)), decline=0, cancel=0, clock_jump_ms=0)
-        return simulator().run(seed, replace(options, restore_after_ms=60_000))
+    """A listed order is parked at its submit, so the receipts matter only for an unlisted one."""
+    first = next(n for n in count() if pays_and_books(n) and pays_and_books(n + 1))
+    # The backup may fall between the two orders, and then the second is lost.
+    options = Options(transactions=2, first_example=first, spread_ms=2_000, restore_after_ms=60_000)
+    with patch.object(lost_orders, "export", export_without_booked_orders):
+        with instead(FlowDriver, "delays_pivot"):
+            runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
+            found = next(run for run in runs if run.violation and PAID_TWICE in run.violation.text)
+        assert simulator().run(found.seed, options).violation is None
 
-    with instead(FlowDriver, "delays_pivot"):
-        runs = map(run, range(SEEDS_MAX))
-        found = next(one for one in runs if one.violation and "twice" in one.violation.text)
-    assert run(found.seed).violation is None
+
+def pays_and_books(number):
+    plan = plan_of("", number)
+    moves = [(move.kind, move.is_refused) for move in plan.moves]
+    return moves == [("pay", False)] and plan.booking == "book" and not plan.aborts
+
+
+def export_without_booked_orders(restored, requests):
+    """The other orders stay listed, because no receipt would keep them from paying twice."""
+    booked = lost_orders.committed(restored)
+    return [one.call.reference for one in requests if one.call.transaction not in booked]

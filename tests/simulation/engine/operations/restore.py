@@ -248,7 +248,7 @@ class _Reconciler:
     def __init__(self, cluster: _RestoredCluster, requests: list[ProviderRequest]) -> None:
         self._cluster = cluster
         self._payments = Payments(requests)
-        self._references = [request.call.reference for request in requests]
+        self._references = lost_orders.export(cluster, requests)
         self._lost_work = {request.order for request in requests}
         self._retries = Counter[str]()
         self._decided_before = set(cluster.decisions)
