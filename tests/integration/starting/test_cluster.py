@@ -36,11 +36,7 @@ def test_actors_leave_a_node_that_is_cut_off_from_the_database(site: Site) -> No
 def test_a_start_converts_older_data_but_a_standby_and_a_stop_do_not(site: Site) -> None:
     def make_older() -> None:
         with borrowed(place.url) as connection:
-            added = connection.rows(
-                "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema() "
-                "AND tablename ~ '_(spent_keys|calls)$'"
-            )
-            connection.script(f"DROP TABLE {', '.join(name for (name,) in added)}")
+            connection.script("DROP TABLE raytx_lost_orders")
             connection.script("UPDATE deployment SET schema = schema - 1")
 
     place = place_at(site.url)
