@@ -33,6 +33,9 @@ def sweep(tmp_path_factory: pytest.TempPathFactory) -> Sweep:
     ids=lambda point: f"{point.kind} {point.fault} {point.call} {point.number}",
 )
 def test_a_real_process_killed_at_any_write_loses_nothing(sweep: Sweep, point: Point) -> None:
+    if point.call == "fdatasync" and not sweep.calls[point.kind]["fdatasync"]:
+        # Some builds of SQLite use only `fsync`.
+        point = point._replace(call="fsync")
     before = sum(sweep.faults.values())
     sweep.run(point)
     assert sum(sweep.faults.values()) == before + 1

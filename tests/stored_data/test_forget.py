@@ -383,7 +383,7 @@ KEPT = {
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
     *("any_of", "schedule", "target", "relies_on", "lane", "undone", "unsettled", "stale_at"),
     # These are derived from keys, and from the names of sagas and fields.
-    *("identity", "receipt_name", "doubted_sagas", "served", "marks"),
+    *("identity", "receipt_name", "parent_name", "doubted_sagas", "served", "marks"),
     # These are digests of a key and its fingerprint.
     *("caller_identity", "parent_identity"),
     # A redrive's fixed words, and the id of its new attempt.

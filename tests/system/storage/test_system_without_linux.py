@@ -34,6 +34,7 @@ for module, names in NAMES.items():
     for name in names.split():
         if hasattr(module, name):
             delattr(module, name)
+os.process_cpu_count = os.cpu_count
 
 def deny(path):
     if isinstance(path, (str, bytes, os.PathLike)) and os.fsdecode(path).startswith("/proc"):
