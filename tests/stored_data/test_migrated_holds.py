@@ -67,7 +67,7 @@ def test_a_part_of_a_flow_that_has_woken_very_often_is_kept(data, monkeypatch) -
     for module in (locking_steps, migrator):
         monkeypatch.setattr(module, "EXECUTIONS_PER_WAKE", step)
     with (
-        theatre.losing(monkeypatch, lambda one: one.held),
+        theatre.losing(monkeypatch, lambda one: one.locks.held),
         start(data, app_with(twice=twice)) as client,
     ):
         asleep(client, "twice", "ann")
