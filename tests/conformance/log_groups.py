@@ -14,8 +14,15 @@ from conformance.log_model import LogModel
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.storage.tables import StoreFullError, SupersededError
+from raytx.wire.identities import caller_identity, key_mark
 from raytx.wire.ids import make_id, partition_of
-from raytx.wire.log_messages import AppendRequest, DueRequest, EpochRecord, TakeRequest
+from raytx.wire.log_messages import (
+    AppendRequest,
+    DueRequest,
+    EpochRecord,
+    LostOrdersRequest,
+    TakeRequest,
+)
 from raytx.wire.messages import ActKind, FlowWait, Parent
 from raytx.wire.records import (
     Act,
@@ -40,6 +47,8 @@ CODES = ("E_X", "E_\0\1")
 ACTIONS = {"append": 30, "fail": 2, "take": 5, "pause": 2, "register": 1, "reopen": 3, "purge": 3}
 DAYS = 4
 PURGE_LIMIT = 5
+# Stored identities do not use the log's own id, because that differs between engines.
+DEPLOYMENT = "shop"
 
 
 def run_log(engine, seed: int, *, actions: int = 40, purges: bool = True) -> LogGroups:
@@ -50,6 +59,7 @@ def run_log(engine, seed: int, *, actions: int = 40, purges: bool = True) -> Log
         for _ in range(DAYS):
             for action in groups.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=actions):
                 getattr(groups, action)()
+            groups.lose_orders()
             groups.next_day()
         groups.append()
         groups.reopen()
@@ -193,6 +203,25 @@ class LogGroups:
             self.seen["purged"] += len(gone)
             self.check_contents()
 
+    def lose_orders(self) -> None:
+        """List used and unused keys as lost, by their marks or by name, and submit them again."""
+        model = self.model
+        records = self.records
+        home = self.rng.choice(PARTITIONS)
+        unused = [f"lost {len(records.keys)} {number}" for number in range(2)]
+        keys = [*self.rng.sample(records.keys, 3), *list(model.spent)[-1:], *unused]
+        records.keys += unused
+        marks = [key_mark(DEPLOYMENT, key) for key in keys]
+        named = f"named {len(records.keys)}{self.rng.choice(TEXTS)}"
+        own_id = self.store.tables.uuid
+        added = self.store.list_lost_orders(LostOrdersRequest(marks, keys=[named]))
+        same("listed", added, model.list_lost_orders([*marks, key_mark(own_id, named)]))
+        same("listed again", self.store.list_lost_orders(LostOrdersRequest(marks, [named])), 0)
+        submits = [records.begun(home, key, may_reach_providers=True) for key in keys]
+        submits.append(records.begun(home, named, may_reach_providers=True, deployment=own_id))
+        submits.append(records.begun(home, unused[0], may_reach_providers=False))
+        self.append([self._request(home, submits)])
+
     def next_day(self) -> None:
         """End or park the transactions that hold back the watermark, and advance about a day."""
         self.append([self._request(home, self.records.closing(home)) for home in PARTITIONS])
@@ -206,6 +235,7 @@ class LogGroups:
         expected = [model.stored(txn) for txn in sorted(model.transactions)]
         same("stored", sorted(tables.stored(self.records.ids), key=id_of), expected)
         same("keys", tables.bound_to(self.records.keys), model.keys)
+        same("lost orders", tables.lost_marks(), model.lost_marks)
         bound, spent, stored, sizes = tables.look_up(self.records.keys, self.records.ids)
         same("keys that are looked up", bound, model.keys)
         unbound = {key: one for key, one in spent.items() if key not in bound}
@@ -311,22 +341,22 @@ class Records:
                 )
         return records
 
-    def _first(self, home: int, key: str) -> Begun | CancelledKey:
+    def begun(
+        self, home: int, key: str, *, may_reach_providers: bool, deployment: str = DEPLOYMENT
+    ) -> Begun:
         rng = self._rng
         at_ms = self._time_ms()
         txn = make_id(
             at_ms, home, self._model.owners[home][1] - (rng.random() < 0.1), len(self.ids)
         )
         self.ids.append(txn)
-        if rng.random() < 0.15:
-            return CancelledKey(txn, key, at_ms)
-        mark = rng.choice([b"", b"x" * 16, b"\0" * 16])
+        fingerprint = rng.choice([b"", b"x" * 16, b"\0" * 16])
         saga = rng.choice(SAGAS)
         data = rng.randbytes(9)
         return Begun(
             txn,
             key,
-            mark,
+            fingerprint,
             saga,
             version=1,
             input=data,
@@ -334,7 +364,15 @@ class Records:
             deadline_ms=at_ms + 9,
             duration_ms=9,
             business_key=rng.choice(["", *TEXTS]),
+            caller_identity=caller_identity(deployment, key, fingerprint),
+            may_reach_providers=may_reach_providers,
         )
+
+    def _first(self, home: int, key: str) -> Begun | CancelledKey:
+        begun = self.begun(home, key, may_reach_providers=self._rng.random() < 0.5)
+        if self._rng.random() < 0.15:
+            return CancelledKey(begun.transaction, key, begun.began_ms)
+        return begun
 
     def _way(self, txn: str) -> list[Record]:
         """Return a transaction's longest record sequence, which chance would rarely produce."""

@@ -94,6 +94,8 @@ class LogModel:
         self.transactions: dict[str, Entry] = {}
         self.keys: dict[str, str] = {}
         self.spent: dict[str, SpentKey] = {}
+        # The marks of the orders that are listed as lost.
+        self.lost_marks: set[str] = set()
         # Maps each shard to its newest incarnation and sequence number.
         self.newest: dict[int, tuple[str, int]] = {}
         # Maps each shard to its first incarnation in this run.
@@ -118,6 +120,12 @@ class LogModel:
             self.pauses.version + 1, sorted(others + mine, key=lambda one: (one.flow, one.service))
         )
         self.acts.append(act)
+
+    def list_lost_orders(self, marks: Sequence[str]) -> int:
+        """List orders as lost for good; return how many of them are new."""
+        added = set(marks) - self.lost_marks
+        self.lost_marks |= added
+        return len(added)
 
     def take(
         self, shard: int, incarnation: str, partitions: Sequence[int]
@@ -382,6 +390,14 @@ class LogModel:
             )
         if record.key in self.spent:
             return AppendResult(AppendStatus.SPENT, spent=self.spent[record.key])
+        return AppendResult(AppendStatus.LOST) if self._is_lost(record) else self._bind(record)
+
+    def _is_lost(self, record: Begun) -> bool:
+        """No loss is open in the model, so a listed order must not reach a provider again."""
+        is_listed = record.caller_identity.startswith(tuple(self.lost_marks))
+        return is_listed and record.may_reach_providers
+
+    def _bind(self, record: Begun) -> AppendResult:
         if epoch_of(record.transaction) != self.owners[partition_of(record.transaction)][1]:
             return AppendResult(AppendStatus.FENCED)
         self.keys[record.key] = record.transaction

@@ -80,6 +80,7 @@ PURGE = "memory.service_tables:MemoryServiceTables.purge"
 BROKEN = [
     (run_log, f"{LOG}.write", "in changes.shards", "in ()"),
     (run_log, f"{LOG}.write", "in changes.recovered", "in ()"),
+    (run_log, f"{LOG}.write", "in changes.lost_orders", "in ()"),
     (run_log, f"{LOG}._write_steps", "in changes.settled", "in ()"),
     (run_log, f"{LOG}.expired", "not _must_be_kept(stored)", "stored.ended_ms"),
     (run_log, f"{LOG}.expired", "stored.ended_ms < watermark_ms", "True"),
@@ -179,6 +180,10 @@ def log_calls(groups) -> dict[str, list[tuple]]:
         "lookup": [(rng.choice(ids), query) for query in [None, *queries]],
         "named": [*zip(texts)],
         "identify": [*zip(texts)],
+        "identify_for_action": [*zip(texts)],
+        "with_business_key": [*zip(TEXTS)],
+        "refuse_batch_key": [(text, "key") for text in texts],
+        "was_taken_over": [*zip([*model.transactions, ids[-1]])],
         "names": [("saga",), ("code",), ("service",)],
         "sleepers": [(saga, 1, limit) for saga in SAGAS for limit in (1, 99)],
         "stored": [*zip(ids)],
