@@ -71,7 +71,9 @@ def test_a_troubled_start_gives_a_detached_deployment_that_keeps_its_output(data
         until(lambda: psutil.Process() not in supervisor.parents())
     assert (data / "logs/ray/raylet.out").exists()
     (output,) = data.glob("logs/greeter-*.out")
-    assert {"hello ann", "goodbye ann"} <= set(output.read_text().splitlines())
+    lines = output.read_text().splitlines()
+    assert "hello ann" in lines
+    assert any(line.startswith("goodbye ann") and "greeter" in line for line in lines)
 
 
 def test_a_start_that_keeps_failing_names_the_cause_and_keeps_the_logs(data, monkeypatch):
