@@ -58,6 +58,8 @@ class Entry:
     recoveries: int = 0
     progress: bool = True
     resolved: dict[str, Resolved] = field(default_factory=dict)
+    # The watermark at which a resolved step was last settled.
+    settled_ms: int = 0
     waits: dict[str, Parked] = field(default_factory=dict)
     stages: list[Staged] = field(default_factory=list)
     wakes: list[Woken] = field(default_factory=list)
@@ -194,11 +196,14 @@ class LogModel:
         ]
 
     def expired(self, before_ms: int) -> set[str]:
-        """Return the transactions that began and ended before a time, and are settled."""
+        """Return the transactions that began and ended before a time, and were settled by then."""
         return {
             t
             for t, e in self.transactions.items()
-            if began_ms_of(t) < before_ms and 0 < e.ended < before_ms and not e.unsettled
+            if began_ms_of(t) < before_ms
+            and 0 < e.ended < before_ms
+            and not e.unsettled
+            and e.settled_ms <= before_ms
         }
 
     def forget(self, txn: str) -> None:
@@ -265,6 +270,7 @@ class LogModel:
         ):
             if not record.code:
                 del entry.resolved[record.step]
+                entry.settled_ms = self.watermark_ms
                 entry.progress = True
         elif not entry.ended:
             self._progress(entry, record)
