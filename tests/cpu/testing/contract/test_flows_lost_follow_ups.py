@@ -73,7 +73,7 @@ def notes_on(script):
     services = [Box(), Annex(), Refunds()]
     flow = Flow(name="cancel", input=Ticket, run=run, services=services, example=lambda _: {})
     app = with_fakes(App(flows=[flow, repay]), FakeBox(), FakeAnnex())
-    reports = check_app(app, services=["cards"], examples=2, cases=0, strict=True)
+    reports = check_app(app, services=["cards"], examples=2, cases=0)
     (report,) = (one for one in reports if one.is_flow)
     assert report.ok, report
     return [note for note in report.notes if "has no undo" in note]

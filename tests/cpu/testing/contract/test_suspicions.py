@@ -203,8 +203,8 @@ def test_a_hazard_fails_every_test_that_does_not_allow_it(monkeypatch, strict, a
     passes = bool(allow)
     app = app_of(service, allow=allow)
     requests = {"take": [Stay(guest="a")]}
-    assert check_service(service, requests, cases=0, allow=allow, strict=strict).ok is passes
-    assert check_app(app, examples=1, cases=0, strict=strict)[0].ok is passes
+    assert check_service(service, requests, cases=0, allow=allow).ok is passes
+    assert check_app(app, examples=1, cases=0)[0].ok is passes
     monkeypatch.setattr(flows, "HASH_SEEDS", ())
     monkeypatch.setattr(
         sys.modules[__name__], name := f"app{strict}{len(allow)}", app, raising=False
