@@ -71,7 +71,7 @@ def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
     shell.follow("cp -a", {"/backups/": "", "/srv/shop/": ""})
     shell.run("raytx up --in-process")
     assert "lost window" in shell.follow("raytx reconcile\n")
-    assert "is closed" in shell.follow("reconcile --close")
+    assert "is closed" in shell.follow("reconcile --close", {"--close": "--close --yes"})
     assert "4711" in shell.run("raytx acts --json --data orders-restored")
 
 
