@@ -399,8 +399,13 @@ class ServiceActor(ParticipantActor):
         self._async_calls.start(work)
         if work.command.kind is Kind.PREPARE:
             self._in_doubt.refresh((work.command.transaction, work.command.step), now_ms)
-            for peer, reply in self._async_calls.early_reports(work.command):
-                self._server.put(peer, [reply])
+            reports = self._async_calls.early_reports(work.command)
+        elif work.command.kind is _ROLLBACK:
+            reports = self._async_calls.withdraw_prepare(work)
+        else:
+            return
+        for peer, reply in reports:
+            self._server.put(peer, [reply])
 
     def _call_returned(self, works: list[Work]) -> None:
         self._track_again(works)

@@ -3,7 +3,7 @@
 Versions are numbered across all variants of the shop; `earlier` has those of earlier releases.
 """
 
-from raytx import Flow, Tx
+from raytx import Flow, RollbackOrder, Tx
 from raytx.actors.shop.examples import sample_books, sample_order, sample_return
 from raytx.actors.shop.inputs import OpenBooks, PlaceOrder, ReturnItems, order_id
 from raytx.actors.shop.inventory import Inventory, ReceiveRequest
@@ -17,12 +17,14 @@ shipping = Shipping()
 notification = Notification()
 
 
+# The steps are independent reservations, so an outage of shipping delays no other rollback.
 @Flow.define(
     services=[inventory, payment, shipping, notification],
     name="place_order",
     version=7,
     business_key=order_id,
     example=sample_order,
+    rollback_order=RollbackOrder.PARALLEL,
 )
 async def place_order(tx: Tx, order: PlaceOrder) -> str:
     reserved, _ = await tx.gather(
@@ -40,6 +42,7 @@ async def place_order(tx: Tx, order: PlaceOrder) -> str:
     version=7,
     business_key=order_id,
     example=sample_return,
+    rollback_order=RollbackOrder.PARALLEL,
 )
 async def return_items(tx: Tx, returned: ReturnItems) -> None:
     await tx.gather(
@@ -48,7 +51,13 @@ async def return_items(tx: Tx, returned: ReturnItems) -> None:
     )
 
 
-@Flow.define(services=[inventory, payment], name="open_books", version=7, example=sample_books)
+@Flow.define(
+    services=[inventory, payment],
+    name="open_books",
+    version=7,
+    example=sample_books,
+    rollback_order=RollbackOrder.PARALLEL,
+)
 async def open_books(tx: Tx, books: OpenBooks) -> None:
     await tx.gather(
         tx.step(inventory.prepare_receive, ReceiveRequest(lines=books.stock)),

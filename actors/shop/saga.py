@@ -8,7 +8,7 @@ Never change what a version sends, because a service refuses a repeated request 
 
 from typing import Any
 
-from raytx import App, Context, Saga, Step
+from raytx import App, Context, RollbackOrder, Saga, Step
 from raytx.actors.shop.examples import OPENING, sample_books, sample_order, sample_return
 from raytx.actors.shop.inputs import OpenBooks, PlaceOrder, ReturnItems, card_fingerprint, order_id
 from raytx.actors.shop.inventory import Inventory
@@ -113,6 +113,7 @@ place_order = Saga(
     input=PlaceOrder,
     business_key=order_id,
     example=sample_order,
+    rollback_order=RollbackOrder.PARALLEL,
     steps=[
         Step(name="reserve", service="inventory", request=_reserve, compensation="release"),
         Step(name="authorize", service="payment", request=_authorize, compensation="void"),
@@ -144,6 +145,7 @@ return_items = Saga(
     input=ReturnItems,
     business_key=order_id,
     example=sample_return,
+    rollback_order=RollbackOrder.PARALLEL,
     steps=[
         Step(name="refund", service="payment", request=_refund, compensation="drop the claim"),
         Step(name="restock", service="inventory", request=_restock, compensation="drop the claim"),
@@ -154,6 +156,7 @@ open_books = Saga(
     name="open_books",
     input=OpenBooks,
     example=sample_books,
+    rollback_order=RollbackOrder.PARALLEL,
     steps=[
         Step(name="receive", service="inventory", request=_receive, compensation="send back"),
         Step(name="deposit", service="payment", request=_deposit, compensation="withdraw"),

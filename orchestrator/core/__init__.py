@@ -40,7 +40,8 @@ database but the decider. Such a seal runs PREPARE TRANSACTION, which phase 6 th
 
 **Abort.** A refused step raises `StepError` in the function. If the function does not catch it,
 `FlowDriver._fail` leads to `Decisions.propose_abort`. The log decides every abort. Phase 6 then
-sends rollbacks instead, which void the authorization and roll the open transaction back.
+sends rollbacks instead, which void the authorization and roll the open transaction back. If the
+flow had made several calls, `rollback_order` would undo the latest first.
 
 **Crash.** A new shard gets the open transactions from the log, in `Coordinator.take_partitions`.
 If the log has a decision, `Recovery` repeats phase 6. If it has none, `InDoubt` first asks the

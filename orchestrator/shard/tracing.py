@@ -248,7 +248,8 @@ class ShardSpans:
         for record, result in results:
             traced = self.open.get(record.transaction)
             if traced is None:
-                stored = result.stored if isinstance(record, Woken) else None
+                has_woken = isinstance(record, Woken) and result.status is AppendStatus.STORED
+                stored = result.stored if has_woken else None
                 if stored is not None and (traced := self._continue(stored)) is not None:
                     self._decided_before(traced, stored)
                 continue

@@ -216,9 +216,13 @@ class _Verification:
 
     def _check_sleeper(self, sequence: int, record: Staged, until_ms: int, row: _Row) -> str:
         self._sleepers += 1
-        wakes_ms = (WAKE_CANCELLED,) if row.decided_sequence else (WAKE_SIGNALLED, until_ms)
+        wakes_ms = [WAKE_CANCELLED] if row.decided_sequence else [WAKE_SIGNALLED, until_ms]
+        found = self._waits.get(row.txn)
+        if record.has_rollbacks and found and not row.decided_sequence:
+            # The sleeper is due earlier while its rollbacks are being checked.
+            wakes_ms.append(min(max(found[2], WAKE_SIGNALLED), until_ms))
         expected = [(record.number, sequence, wake_ms) for wake_ms in wakes_ms]
-        if row.ended_sequence != ASLEEP or self._waits.get(row.txn) not in expected:
+        if row.ended_sequence != ASLEEP or found not in expected:
             return "its wait is missing from the index of sleepers"
         return ""
 

@@ -142,10 +142,12 @@ class _Search:
             is_passed = wake_ms > WAKE_SIGNALLED and (wake_ms, txn) <= self._read_until
             if is_passed and flow == self._flow and partition in self._partitions:
                 self._missed[txn] = Sleeper(wake_ms, txn, stage)
-        # These sleepers are cancelled, or their event has arrived.
-        for _, txn in changes.due:
+        # These sleepers are cancelled, their event has arrived, or their rollbacks were checked.
+        has_lost_one = False
+        for wake_ms, txn in changes.due:
             self._forget(txn)
-        if len(self._found) + len(self._missed) > REMEMBERED_MAX:
+            has_lost_one |= wake_ms > WAKE_SIGNALLED and (wake_ms, txn) <= self._read_until
+        if has_lost_one or len(self._found) + len(self._missed) > REMEMBERED_MAX:
             self._begin()
 
     def _begin(self) -> None:

@@ -11,7 +11,7 @@ from datetime import timedelta
 from enum import Enum
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import msgspec
 from pydantic import BaseModel, ValidationError
@@ -42,6 +42,7 @@ from raytx.values.plain import as_text, decode_plain, encode_plain
 from raytx.values.readers import describe, input_reader, lost_fields, misfit
 from raytx.values.schemas import why_unreadable
 from raytx.wire.ids import KEY_BYTES_MAX
+from raytx.wire.records import Begun
 from raytx.wire.step_names import StepKind
 
 __all__ = [
@@ -79,10 +80,19 @@ if TYPE_CHECKING:
 
 
 class RollbackOrder(Enum):
-    """The order of rollbacks. Use parallel rollbacks if the prepares only make reservations."""
+    """The order in which a transaction's steps are undone.
+
+    With `REVERSED`, the default, a step is undone only after all steps that began after its answer.
+    With `PARALLEL`, all rollbacks are sent at once, so that an outage of one service delays no
+    other. Choose it only if the steps are independent reservations.
+    """
 
     PARALLEL = "parallel"
     REVERSED = "reversed"
+
+
+# This is not the member itself, so that a definition can tell whether its order was given.
+_DEFAULT_ORDER: Final = cast("RollbackOrder", object())
 
 
 class AbortReason(msgspec.Struct, frozen=True):
@@ -255,10 +265,12 @@ class Definition:
         deadline_ms: int = DEADLINE_MS_DEFAULT
     business_key: Callable[[Any], str] | None = None
     labels: Callable[[Any], Mapping[str, LabelValue | None]] | None = None
-    rollback_order: RollbackOrder = RollbackOrder.PARALLEL
+    rollback_order: RollbackOrder = _DEFAULT_ORDER
     example: Callable[[int], Any] | None = None
     # Whether `deadline_ms` was given explicitly.
     has_own_deadline: bool = field(init=False)
+    # The order of transactions from before data format 32, whose default was `PARALLEL`.
+    unstored_order: RollbackOrder = field(init=False)
     # Whether the model allows inputs that are nested to any depth.
     open_ended: bool = field(init=False)
     by_name: Mapping[str, Step] = field(init=False)
@@ -296,7 +308,8 @@ class Definition:
         # Compare by identity, because an explicit deadline may equal the default.
         self._set(has_own_deadline=self.deadline_ms is not DEADLINE_MS_DEFAULT)
         self._set(deadline_ms=in_ms(self.deadline_ms))
-        self._set(rollback_order=_rollback_order(self))
+        self._set(unstored_order=_rollback_order(self, RollbackOrder.PARALLEL))
+        self._set(rollback_order=_rollback_order(self, RollbackOrder.REVERSED))
         _check_numbers(self)
         _check_parts(self)
         by_name = _index(self.name, self.steps)
@@ -327,6 +340,12 @@ class Definition:
 
     def _check_steps(self) -> None:
         raise NotImplementedError
+
+    def rolls_back_in_reverse(self, begun: Begun) -> bool:
+        """Whether a transaction of this definition has begun with the reversed order."""
+        if begun.reversed_rollback is None:
+            return self.unstored_order is RollbackOrder.REVERSED
+        return begun.reversed_rollback
 
     def validate_input(self, data: Any) -> BaseModel:
         """Turn a caller's input into the model.
@@ -556,7 +575,9 @@ def _check_numbers(flow: Definition) -> None:
         )
 
 
-def _rollback_order(flow: Definition) -> RollbackOrder:
+def _rollback_order(flow: Definition, default: RollbackOrder) -> RollbackOrder:
+    if flow.rollback_order is _DEFAULT_ORDER:
+        return default
     try:
         return RollbackOrder(flow.rollback_order)
     except ValueError:

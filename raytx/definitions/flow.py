@@ -139,7 +139,8 @@ class Flow[InputT: BaseModel = Any, ValueT = Any](Definition, Copyable):
             `raytx list --key` finds the transaction.
         labels: a function from the input to at most 8 labels, such as `{"customer": order.email}`.
             `Client.transactions` finds transactions by their labels.
-        rollback_order: whether steps are rolled back in parallel or in reverse order.
+        rollback_order: by default, a step is undone only after the steps that followed it. Pass
+            `RollbackOrder.PARALLEL` if the steps are independent reservations.
         example: a function that returns the nth sample input, for `raytx test` and `raytx load`.
 
     Raises:

@@ -77,3 +77,8 @@ class ChildReport(NotYet):
     """A subflow's reply. `code` is a `ChildState`, or the code with which the order must abort."""
 
     code: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class UnfinishedAbort(Refused):
+    """A subflow's refusal, although its child may still have steps to roll back."""

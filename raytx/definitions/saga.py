@@ -27,7 +27,8 @@ class Saga(Definition):
         labels: a pure function that returns up to 8 labels for an input, such as `{"customer":
             order.email}`. `Client.transactions` and `raytx forget` find transactions by their
             labels.
-        rollback_order: parallel, or the reverse of the order of the prepares.
+        rollback_order: by default, a step is undone only after the steps that depend on it. Pass
+            `RollbackOrder.PARALLEL` if the steps are independent reservations.
         example: a function that returns the nth sample input (from 0), as plain data or the model.
             `raytx test` and `raytx load` submit the samples.
 

@@ -112,10 +112,10 @@ class StepDefinition(msgspec.Struct, frozen=True):
 
 
 class FlowShape(msgspec.Struct, frozen=True):
-    """One version of a flow: its steps by name, and the order of their rollbacks, if known.
+    """One version of a flow, with its steps by name.
 
-    For a flow, `operations` maps every "service.operation" that the flow may call to the kind of
-    its handlers.
+    `rollback_order` is the `Definition.unstored_order`, if known. For a flow, `operations` maps
+    every "service.operation" that the flow may call to the kind of its handlers.
     """
 
     steps: dict[str, StepDefinition]

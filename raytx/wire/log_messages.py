@@ -45,6 +45,8 @@ class AppendStatus(IntEnum):
     SPENT = 10
     # The key is listed as that of a lost order, and the loss is closed; nothing was stored.
     LOST = 11
+    # The sleeper was due only for a check of its rollbacks. It sleeps on, and is in `stored`.
+    ASLEEP = 12
 
 
 # This is no `Wire`, because a reply lists it beside stored transactions, and must tell them apart.

@@ -397,6 +397,8 @@ class Reply(Wire, frozen=True):
     has_callbacks: bool = False
     # For a FENCE_OFF, whether a prepared transaction has kept it from taking effect.
     is_blocked_by_vote: bool = False
+    # With WORKING for a rollback, whether no call of the step's prepare has been sent, or will be.
+    is_unsent: bool = False
 
     @property
     def is_passing_error(self) -> bool:

@@ -30,6 +30,8 @@ class Reason(StrEnum):
     RATE_LIMIT = "rate_limit"
     # A step waits because of the simulated faults of its service.
     SIMULATED_DELAY = "simulated_delay"
+    # A step's rollback waits for that of a later step.
+    ROLLBACK_ORDER = "rollback_order"
     # A transaction that a fault had parked is being retried.
     RUNNING_AGAIN = "running_again"
 

@@ -132,6 +132,9 @@ class Begun(Wire, frozen=True, tag="begun"):
     has_logged_input: bool = False
     # Whether it, or work that it starts, may call a provider; from data format 30 on.
     may_reach_providers: bool = False
+    # Whether it is undone in reverse order; None before data format 32. A flow repeats this in its
+    # first stage.
+    reversed_rollback: bool | None = None
 
     @property
     def identity(self) -> str:
@@ -277,6 +280,8 @@ class Staged(Wire, frozen=True, tag="stage"):
     # A digest of the running part's answers. A rerun with the same ones must repeat this stage.
     basis: bytes = b""
     replaces: Replacement | None = None
+    # For a wait, whether the rollback of an abandoned step is unfinished; see `sleepers_rollbacks`.
+    has_rollbacks: bool = False
 
     @property
     def pivot(self) -> str:
@@ -424,6 +429,14 @@ class Acknowledged(Wire, frozen=True, tag="acknowledged"):
     transaction: str
 
 
+class RolledBack(Wire, frozen=True, tag="rolled_back"):
+    """Tells the log that a sleeper's abandoned steps are all rolled back; never stored."""
+
+    transaction: str
+    # The stage of the wait.
+    stage: int
+
+
 class Deferral(Wire, frozen=True):
     """The progress of a committed transaction that sleeps until a step can be performed."""
 
@@ -534,7 +547,7 @@ class Parked(Wire, frozen=True, tag="parked"):
         service: str,
         reason_code: Reason = Reason.OTHER,
     ) -> Parked:
-        """Record that the step's service has been answering `NotYet` since the given time."""
+        """Record that the step has been waiting since the given time, usually on `NotYet`."""
         return cls(
             transaction,
             step,
@@ -649,9 +662,8 @@ class Act(Wire, frozen=True, tag="act"):
 
 
 FlowRecord = Staged | Woken | Signalled | Sent
-Record = (
-    Begun | Decided | Acknowledged | Ended | Parked | CancelledKey | Resolved | Act | FlowRecord
-)
+Notice = Acknowledged | RolledBack
+Record = Begun | Decided | Notice | Ended | Parked | CancelledKey | Resolved | Act | FlowRecord
 
 
 class FlowRecords(Wire, frozen=True):
@@ -660,7 +672,7 @@ class FlowRecords(Wire, frozen=True):
     stages: list[Staged] = []  # noqa: RUF012
     wakes: list[Woken] = []  # noqa: RUF012
     events: list[Signalled] = []  # noqa: RUF012
-    # When the sleeper is due, Unix ms; None while the flow is awake.
+    # When the sleeper is due, or its rollbacks are checked, in Unix ms; None while it is awake.
     wake_ms: int | None = None
     sent: list[Sent] = []  # noqa: RUF012
 
@@ -673,6 +685,12 @@ class FlowRecords(Wire, frozen=True):
     def wait(self) -> FlowWait | None:
         """What the sleeper waits for; None while the flow is awake."""
         return None if self.wake_ms is None else self.stages[-1].wait
+
+    def is_due(self, now_ms: int) -> bool:
+        """Whether the sleeper's wait has timed out, or has been ended by an event or a cancel."""
+        if self.wait is None:
+            return False
+        return self.wake_ms in (WAKE_CANCELLED, WAKE_SIGNALLED) or self.wait.until_ms <= now_ms
 
     @property
     def parts(self) -> list[Part]:

@@ -59,7 +59,7 @@ from raytx.actors.runtime.steps.locks import LockTable
 from raytx.actors.runtime.steps.work import NOT_CALLED, UNASKED, Handled, Work, finish_first
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.app_code.handler_log import in_step
-from raytx.definitions.no_result import ChildReport
+from raytx.definitions.no_result import ChildReport, UnfinishedAbort
 from raytx.errors import ErrorCode, RaytxError
 from raytx.limits import clipped
 from raytx.rpc.bundling import BUNDLE_MAX
@@ -771,7 +771,8 @@ def _vote_outside(
     """Turn the return value of an `async def prepare_x` into a vote.
 
     A no vote leaves the row ASKED if there may be an external effect, so that the rollback undoes
-    it. The effect may come from an earlier call, or from this call if its result cannot be stored.
+    it. The effect may come from an earlier call, from a subflow's child, or from this call if its
+    result cannot be stored.
     """
     command = work.command
     result = work.answer
@@ -780,7 +781,8 @@ def _vote_outside(
     if isinstance(result, Refused):
         # A pivot's refusal is final, or a late copy of the message would make the call after all.
         # So is one that leaves a rollback without the result that it needs.
-        if not (work.is_only or operation.kind is StepKind.PIVOT or operation.needs_result):
+        is_final = work.is_only or operation.kind is StepKind.PIVOT or operation.needs_result
+        if not is_final or isinstance(result, UnfinishedAbort):
             return ledger.answer(command, Status.NO, result.code, result.message)
         return this_round.vote(
             command, ledger.refused(command, result.code, result.message, this_round.now_ms)

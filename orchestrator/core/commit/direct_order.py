@@ -1,8 +1,9 @@
 """The order in which the direct steps of a flow are finished.
 
-Each database undoes a flow's steps newest first, even behind a parked undo. It then commits the
-flow's `transact_` steps, and runs the `commit_x` handlers oldest first. A step without the handler
-in question waits for nothing, and delays nothing.
+Each database undoes a flow's steps newest first, whatever the flow's `rollback_order`. It then
+commits the flow's `transact_` steps, and runs the `commit_x` handlers oldest first. But those do
+not wait for an undo that is waiting for another service. A step without the handler in question
+waits for nothing, and delays nothing.
 
 What follows a commit must see it, so the after-commit steps, starts and signals come last of all.
 """
@@ -13,11 +14,10 @@ from bisect import insort
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import cast
 
-from raytx.orchestrator.core.flows.progress import StagedStep
+from raytx.orchestrator.core.commit.rollback_order import stage_of
 from raytx.orchestrator.core.state.states import Phase
-from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
+from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction, fate_of
 from raytx.wire.direct_steps import Direct
 from raytx.wire.messages import Kind
@@ -40,8 +40,9 @@ class _Database:
         while self.later_undos and not _waits_for(self.later_undos[-1], newest):
             yield self.later_undos.pop()
 
-    def due_commit(self) -> StepProgress | None:
-        if _next_unfinished(self.undos) or _next_unfinished(self.seals):
+    def due_commit(self, must_wait: Callable[[StepProgress], bool]) -> StepProgress | None:
+        undo = _next_unfinished(self.undos)
+        if (undo and not must_wait(undo)) or _next_unfinished(self.seals):
             return None
         return _next_unfinished(self.commits)
 
@@ -79,7 +80,7 @@ class DirectQueues:
         for database in self._databases.values():
             for progress in database.take_due_undos():
                 insort(self._rollbacks, progress, key=self._positions.__getitem__)
-            if commit := database.due_commit():
+            if commit := database.due_commit(must_wait):
                 due[commit] = Kind.COMMIT
         while self._rollbacks and not must_wait(self._rollbacks[-1]):
             due[self._rollbacks.pop()] = Kind.ROLLBACK
@@ -104,16 +105,10 @@ def newest_undos(undos: Iterable[StepProgress]) -> list[StepProgress]:
     return [one for one in undos if _stage_of(one) == latest[one.step.service]]
 
 
-def awaits_operator(txn: Transaction, rollback: StepProgress) -> bool:
-    """Whether a rollback is parked, or is an undo that waits behind a parked one."""
-    if rollback.parked or not (txn.may_be_parked and _has(rollback, Direct.UNDO)):
-        return rollback.parked
-    return any(
-        other.parked and _stage_of(other) > _stage_of(rollback)
-        for other, kind in _fates(txn)
-        if kind is Kind.ROLLBACK and other.step.service == rollback.step.service
-        if _is_ordered(other, Direct.UNDO)
-    )
+def is_undone_after(step: AnyStep, other: StepProgress) -> bool:
+    """Whether both steps have undos at one database, and `other` is the newer one."""
+    is_newer = other.step.service == step.service and stage_of(other.step) > stage_of(step)
+    return is_newer and _has(step, Direct.UNDO) and _is_ordered(other, Direct.UNDO)
 
 
 def awaits_commits(txn: Transaction) -> bool:
@@ -159,17 +154,17 @@ def _is_seal(progress: StepProgress) -> bool:
 
 
 def _is_ordered(progress: StepProgress, handler: Direct) -> bool:
-    return _delays_others(progress) and _has(progress, handler)
+    return _delays_others(progress) and _has(progress.step, handler)
 
 
 def _delays_others(progress: StepProgress) -> bool:
-    return progress.phase is not Phase.DONE and not progress.resolved
+    return progress.needs_undo
 
 
-def _has(progress: StepProgress, handler: Direct) -> bool:
+def _has(step: AnyStep, handler: Direct) -> bool:
     # `IntFlag` would build a new member for each result, which is slow.
-    return bool(int(handlers_of(progress.step)) & int(handler))
+    return bool(int(handlers_of(step)) & int(handler))
 
 
 def _stage_of(progress: StepProgress) -> int:
-    return cast("StagedStep", progress.step).stage
+    return stage_of(progress.step)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from raytx.errors import ErrorCode
+from raytx.orchestrator.core.commit import rollback_order
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
@@ -71,6 +72,7 @@ class Votes:
         elif status in REFUSALS:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             progress.note_refusal()
+            rollback_order.note_refusal(txn, progress, reply.code)
             # The verdict is `FailStep`, which reaches the driver's `on_failure`.
             verdict = failures.on_refusal(reply.code or ErrorCode.VIOLATION, reply.message)
             self._call.enforce(txn, verdict, progress)

@@ -1,24 +1,33 @@
 """Rolls back the steps that a flow has abandoned, without waiting for its decision.
 
 A step is rolled back only after a durable stage names it as abandoned, so that no succeeding shard
-can commit the step. The flow continues meanwhile. Its later steps at the same service wait, because
-the old hold might cause them to be refused. Each stage records the rollbacks acknowledged since the
-previous stage. The remaining rollbacks are resent after a restart or wake, and in reply to a
-service's inquiry. With `RollbackOrder.REVERSED`, earlier stages wait for that wake.
+can commit the step. The flow continues meanwhile. Each stage records the rollbacks acknowledged
+since the previous stage. The remaining rollbacks are resent after a restart or wake, and by
+`sleepers_rollbacks` while the flow sleeps.
+
+A later step waits for a rollback at its own service, because the old hold might cause it to be
+refused. But if that rollback is itself waiting for another service, the step *passes* it as soon as
+that service fails or is slow.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.commit.direct_order import newest_undos
+from raytx.orchestrator.core.commit.rollback_order import (
+    delays_earlier_steps,
+    note_unsent,
+    stage_of,
+    waits_for_stage,
+)
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep, logged_answers
 from raytx.orchestrator.core.flows.step_answers import flow_of
-from raytx.orchestrator.core.policy import failures
+from raytx.orchestrator.core.policy import failures, rollbacks
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.snapshots import step_facts
@@ -26,11 +35,6 @@ from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.wire.records import UNANSWERED, Staged
-
-# How long a flow stays awake to wait for the rollbacks of its abandoned steps.
-ROLLBACK_WAIT_MS = 1_000
-# It spends at most one in this many parts of its remaining time on that, or it would time out.
-ROLLBACK_WAIT_PARTS = 2
 
 
 class AbandonedSteps:
@@ -50,10 +54,52 @@ class AbandonedSteps:
     def on_reply(self, txn: Transaction, progress: StepProgress, code: str) -> None:
         """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
         flow = flow_of(txn)
-        service = progress.step.service
         note_reply(flow, progress, code)
         if txn.deciding is not None:
             return
+        service = progress.step.service
+        is_stuck = code and delays_earlier_steps(progress)
+        passed = pass_blocked_rollbacks(txn, flow) if is_stuck else set()
+        is_running = not flow.awaits_rollbacks
+        self._continue(txn, {service, *passed})
+        if is_running and any(one.timeout_ms == NEVER_MS for one in _delayed_steps(txn, {service})):
+            verdict = failures.on_raising_handler(views.standing(txn), step_facts(txn, progress))
+            self._call.enforce(txn, verdict)
+
+    def limit_wait(self, txn: Transaction, limit_ms: int) -> None:
+        """Set the timer of a wait for rollbacks, which may be waiting for a silent service."""
+        flow = flow_of(txn)
+        if any(txn.steps[name].phase < Phase.FINISHING for name in flow.unreleased):
+            end_ms = rollbacks.end_of_wait_ms(self._call.now_ms, limit_ms)
+            flow.passes_rollbacks_ms = min(flow.passes_rollbacks_ms, end_ms)
+            self._protocol.delivery.arm(txn, flow.passes_rollbacks_ms)
+
+    def on_wait_over(self, txn: Transaction) -> None:
+        flow = flow_of(txn)
+        flow.passes_rollbacks_ms = NEVER_MS
+        self._continue(txn, pass_blocked_rollbacks(txn, flow))
+
+    def sleep_after_rollbacks(self, txn: Transaction, record: Staged) -> None:
+        """Log a flow's wait, but first give its pending rollbacks a short time to finish."""
+        flow = flow_of(txn)
+        if not flow.unreleased:
+            self.sleep(txn, record)
+            return
+        flow.sleep = record
+        flow.due_ms = rollbacks.end_of_wait_ms(self._call.now_ms, txn.expires_ms)
+        self._protocol.delivery.arm(txn, flow.due_ms)
+
+    def sleep(self, txn: Transaction, record: Staged) -> None:
+        flow = flow_of(txn)
+        flow.sleep = None
+        flow.due_ms = 0
+        self._protocol.trials.end_trial(txn)
+        self._protocol.parking.clear_fault(txn)
+        self._log_stage(txn, replace(record, has_rollbacks=True) if flow.unreleased else record)
+
+    def _continue(self, txn: Transaction, services: Container[str]) -> None:
+        """Send the next rollbacks, and the steps at these services that need not wait any more."""
+        flow = flow_of(txn)
         # A flow that stands aside counts as waiting only once its rollbacks are done.
         if txn.holds.aside is not None:
             self._protocol.attempts.review_waits(txn)
@@ -62,68 +108,63 @@ class AbandonedSteps:
             return
         self.roll_back(txn)
         if flow.sleep is not None and not flow.unreleased:
-            self._sleep(txn, flow.sleep)
-        delayed = [
-            progress
-            for progress in map(txn.steps.get, flow.answers)
-            if progress and progress.phase is Phase.WAITING and progress.due_ms == NEVER_MS
-            if progress.step.service == service
-        ]
-        if not must_wait(txn, flow, service):
-            for other in delayed:
-                self._protocol.prepares.send(txn, other)
-        elif any(progress.timeout_ms == NEVER_MS for progress in delayed):
-            verdict = failures.on_raising_handler(views.standing(txn), step_facts(txn, progress))
-            self._call.enforce(txn, verdict)
-
-    def sleep_after_rollbacks(self, txn: Transaction, record: Staged) -> None:
-        """Log a flow's wait, but first give its pending rollbacks a short time to finish."""
-        flow = flow_of(txn)
-        if not flow.unreleased:
-            self._sleep(txn, record)
-            return
-        flow.sleep = record
-        now_ms = self._call.now_ms
-        wait_ms = min(ROLLBACK_WAIT_MS, (txn.expires_ms - now_ms) // ROLLBACK_WAIT_PARTS)
-        flow.due_ms = now_ms + wait_ms
-        self._protocol.delivery.arm(txn, flow.due_ms)
-
-    def on_sleep_due(self, txn: Transaction, record: Staged) -> None:
-        flow = flow_of(txn)
-        if has_pending_undo(txn, flow):
-            # No ledger would ask for this rollback while the flow sleeps.
-            flow.due_ms = self._call.now_ms + ROLLBACK_WAIT_MS
-            self._protocol.delivery.arm(txn, flow.due_ms)
-        else:
-            self._sleep(txn, record)
-
-    def _sleep(self, txn: Transaction, record: Staged) -> None:
-        flow = flow_of(txn)
-        flow.sleep = None
-        flow.due_ms = 0
-        self._protocol.trials.end_trial(txn)
-        self._protocol.parking.clear_fault(txn)
-        self._log_stage(txn, record)
+            self.sleep(txn, flow.sleep)
+        for progress in _delayed_steps(txn, services):
+            if not must_wait(txn, flow, progress.step.service):
+                self._protocol.prepares.send(txn, progress)
 
 
 def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
-    """Return the abandoned steps to roll back now.
-
-    If the flow rolls back in reverse order, only the steps of the latest stage are returned.
-    """
+    """Return the abandoned steps to roll back now; see `rollback_order` and `direct_order`."""
     steps = [txn.steps[name] for name in flow.unreleased]
+    note_unsent(steps)
     if flow.records.rolls_back_in_reverse:
-        latest = max(map(_stage_of, steps), default=0)
-        steps = [progress for progress in steps if _stage_of(progress) == latest]
-    if txn.has_direct_steps:
+        delaying = filter(delays_earlier_steps, steps)
+        latest = max((stage_of(progress.step) for progress in delaying), default=0)
+        steps = [progress for progress in steps if not waits_for_stage(progress, latest)]
+    elif txn.has_direct_steps:
         undos = [progress for progress in steps if handlers_of(progress.step)]
         steps = [progress for progress in steps if progress not in undos] + newest_undos(undos)
-    return [progress for progress in steps if progress.phase < Phase.FINISHING]
+    return [one for one in steps if one.phase < Phase.FINISHING and not _meets_own_locks(txn, one)]
 
 
-def has_pending_undo(txn: Transaction, flow: FlowProgress) -> bool:
-    """Whether the flow has abandoned a direct step that its database has yet to undo."""
-    return any(handlers_of(txn.steps[name].step) for name in flow.unreleased)
+def pass_blocked_rollbacks(txn: Transaction, flow: FlowProgress) -> set[str]:
+    """Stop waiting for the rollbacks that wait for other services, and return their services."""
+    passed = set[str]()
+    if not flow.records.rolls_back_in_reverse:
+        return passed
+    steps = [txn.steps[name] for name in flow.unreleased]
+    # The latest stage with a rollback, by service. A rollback that the new steps of its service do
+    # not wait for counts as that of another service, and is listed under None.
+    latest: dict[str | None, int] = {}
+    for progress in filter(delays_earlier_steps, steps):
+        step = progress.step
+        service = step.service if flow.unreleased[step.name] else None
+        latest[service] = max(latest.get(service, 0), stage_of(step))
+    for progress in steps:
+        step = progress.step
+        others = (stage for service, stage in latest.items() if service != step.service)
+        if progress.phase < Phase.FINISHING and waits_for_stage(progress, max(others, default=0)):
+            flow.unreleased[step.name] = False
+            passed.add(step.service)
+    return passed
+
+
+def _meets_own_locks(txn: Transaction, progress: StepProgress) -> bool:
+    """Whether an undo could block on the rows of the `transact_` steps that have passed it."""
+    step = progress.step
+    is_passed_undo = handlers_of(step) and not flow_of(txn).unreleased[step.name]
+    return bool(is_passed_undo and txn.execution and step.service in txn.execution.entries)
+
+
+def _delayed_steps(txn: Transaction, services: Container[str]) -> list[StepProgress]:
+    """Return the awaited steps that are unsent, and that no timer will send."""
+    return [
+        progress
+        for progress in map(txn.steps.get, flow_of(txn).answers)
+        if progress and progress.phase is Phase.WAITING and progress.due_ms == NEVER_MS
+        if progress.step.service in services
+    ]
 
 
 def given_up_by(following: Next, flow: FlowProgress) -> list[tuple[StagedStep, bool]]:
@@ -187,8 +228,3 @@ def with_released(flow: FlowProgress, record: Staged) -> Staged:
     released = flow.released
     flow.released = []
     return replace(record, released=released)
-
-
-def _stage_of(progress: StepProgress) -> int:
-    assert isinstance(progress.step, StagedStep)
-    return progress.step.stage

@@ -8,8 +8,7 @@ A *delayed* saga sleeps in the log like a flow, and is an ordinary saga from its
 rows expire by the age of their transaction, which includes the delay. Its COMMIT therefore stores
 the results too, unless they are too large.
 
-With `RollbackOrder.REVERSED`, a step's rollback waits for those of the steps that depend on it. It
-does not wait for one that is parked.
+By default, a step's rollback waits for those of the steps that depend on it, even for parked ones.
 """
 
 from __future__ import annotations
@@ -17,18 +16,18 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
 from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from raytx.definitions.definition import BuilderError, Definition, RollbackOrder, Step
+from raytx.definitions.definition import BuilderError, Definition, Step
 from raytx.definitions.lock_plan import LockPlan, lock_plan
 from raytx.definitions.replaced_steps import abandoned_steps, as_replaced
 from raytx.definitions.saga import Saga, steps_of
 from raytx.errors import ErrorCode
 from raytx.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.core.commit.requests import MisledError, build_request
+from raytx.orchestrator.core.commit.rollback_order import note_refusal
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.locks.chains import conclude
 from raytx.orchestrator.core.locks.locking_steps import execution_of
@@ -54,7 +53,7 @@ from raytx.wire.records import (
     StoredTransaction,
     TransactionState,
 )
-from raytx.wire.replacements import Replacement, plain_name
+from raytx.wire.replacements import Replacement, plain_name, unused_name
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _WAITING = Phase.WAITING
@@ -203,6 +202,8 @@ class SagaDriver(Driver[Transaction]):
     def on_rollback_reply(self, txn: Transaction, progress: StepProgress, code: str) -> None:
         if self._replacements.note_reply(txn, progress, code) and txn.may_prepare:
             self.start(txn)
+        elif txn.may_prepare:
+            self._replacements.roll_back(txn)
 
     def stages_of(self, txn: Transaction) -> list[Staged]:
         return txn.replaced.stages if txn.replaced else []
@@ -220,10 +221,26 @@ class SagaDriver(Driver[Transaction]):
         txn.add_step(progress.step).join_entry(progress.execution)
 
     def plan_finish(self, txn: Transaction, decided: Decided) -> FinishPlan:
-        saga = None if decided.decision is _COMMIT else txn.definition
-        if saga is None or saga.rollback_order is not RollbackOrder.REVERSED:
+        saga = None if decided.decision is _COMMIT and txn.replaced is None else txn.definition
+        if saga is None or not saga.rolls_back_in_reverse(txn.begun):
             return _ALL_AT_ONCE
+        if decided.step in txn.steps:
+            note_refusal(txn, txn.steps[decided.step], decided.code)
         return FinishPlan(order=_DependentsFirst(bool(self._executions.serializable)))
+
+    def is_undone_after(self, txn: Transaction, step: AnyStep, other: StepProgress) -> bool:
+        # An unsent step delays nothing, unless an earlier process may have sent it.
+        is_unsent = other.phase is _WAITING and not txn.recovered
+        if is_unsent or other.step.is_performed or not other.needs_undo:
+            return False
+        name = other.step.name
+        abandoned = txn.replaced.abandoned if txn.replaced else []
+        if name in abandoned and step.name in abandoned:
+            return abandoned.index(name) < abandoned.index(step.name)
+        if name in abandoned:
+            # A replaced step has followed the same steps as the one that has taken its place.
+            name = unused_name(plain_name(name), abandoned)
+        return step.name in _saga_of(txn).ancestors[name]
 
     def invariants(self, txn: Transaction) -> Iterator[tuple[bool, str]]:
         is_abandoned = txn.finishing_steps().isdisjoint(
@@ -324,29 +341,20 @@ class SagaDriver(Driver[Transaction]):
 class _DependentsFirst(NamedTuple):
     has_locking_steps: bool
 
-    def must_wait(self, txn: Transaction, step: AnyStep) -> bool:
-        saga = _saga_of(txn)
-        if txn.replaced:
-            for name in takewhile(step.name.__ne__, txn.replaced.delaying):
-                if txn.steps[name].phase is not _DONE and not txn.steps[name].parked:
-                    return True
-        # A direct successor waits for its own successors, unless it is parked or a locking step.
-        may_be_skipped = txn.may_be_parked or self.has_locking_steps
-        successors = saga.prepares if may_be_skipped else saga.dependents[step.name]
-        for later in successors:
-            other = txn.steps[later.name]
-            # An unsent successor delays nothing, unless an earlier process may have sent it.
-            if (
-                step.name in saga.ancestors[later.name]
-                and other.phase is not _DONE
-                and not other.parked
-                and (other.phase is not _WAITING or txn.recovered)
-            ):
-                return True
-        return False
+    def must_wait(self, txn: Transaction, progress: StepProgress) -> bool:
+        step = progress.step
+        if not progress.needs_undo:
+            return False
+        # A direct successor waits for its own successors, unless it is resolved or a locking step.
+        if txn.may_be_parked or self.has_locking_steps or txn.replaced:
+            others: Iterable[StepProgress] = txn.steps.values()
+        else:
+            others = (txn.steps[later.name] for later in _saga_of(txn).dependents[step.name])
+        return any(txn.driver.is_undone_after(txn, step, other) for other in others)
 
     def freed_by(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
-        return txn.steps if txn.may_be_parked or self.has_locking_steps else step.after
+        may_skip = txn.may_be_parked or self.has_locking_steps or txn.replaced
+        return txn.steps if may_skip else step.after
 
 
 class _NoInput(BaseModel):
@@ -431,31 +439,40 @@ class SagaReplacements:
         replaced = txn.replacements()
         txn.add_definition(as_replaced(txn.definition, replaced.stages))
         steps = abandoned_steps(txn.definition, replaced.stages)
-        replaced.delaying = [step.name for step in steps]
+        replaced.abandoned = [step.name for step in steps]
+        replaced.delaying = [*replaced.abandoned]
         for step in steps:
             # The commit waits for no vote of this step.
             txn.set_result(txn.add_step(step), b"")
 
     def must_wait(self, txn: Transaction) -> bool:
         """Send the rollbacks that are due, and return whether the saga has to wait for them."""
-        assert txn.definition is not None
+        replaced = txn.replacements()
+        self.roll_back(txn)
+        return replaced.awaits_stage or bool(replaced.delaying)
+
+    def roll_back(self, txn: Transaction) -> None:
         replaced = txn.replacements()
         if replaced.awaits_stage:
-            return True
-        is_ordered = txn.definition.rollback_order is RollbackOrder.REVERSED
-        for name in replaced.delaying[: 1 if is_ordered else None]:
-            if txn.steps[name].phase < Phase.FINISHING:
-                self._protocol.finishing.roll_back_abandoned(txn, txn.steps[name])
-        return bool(replaced.delaying)
+            return
+        is_ordered = _saga_of(txn).rolls_back_in_reverse(txn.begun)
+        for progress in map(txn.steps.__getitem__, replaced.abandoned):
+            if progress.phase < Phase.FINISHING:
+                self._protocol.finishing.roll_back_abandoned(txn, progress)
+            if is_ordered and progress.needs_undo:
+                return
 
     def note_reply(self, txn: Transaction, progress: StepProgress, code: str) -> bool:
         """Return whether this reply to a rollback ends the wait for it.
 
         An unanswered call is undone once more when it can no longer arrive, which may take a
-        minute. Its first undo is enough to go on.
+        minute. Its first undo is enough to go on, even if other rollbacks wait for the second.
         """
         delaying = txn.replacements().delaying
-        if progress.step.name in delaying and (progress.phase is Phase.DONE or code == UNANSWERED):
-            delaying.remove(progress.step.name)
-            return True
-        return False
+        is_undone_once = code == UNANSWERED
+        if progress.step.name not in delaying or not (progress.phase is _DONE or is_undone_once):
+            return False
+        delaying.remove(progress.step.name)
+        if is_undone_once:
+            delaying[:] = [name for name in delaying if txn.steps[name].phase >= Phase.FINISHING]
+        return True

@@ -47,6 +47,8 @@ class Trouble(msgspec.Struct, eq=False):
     resolved_steps: dict[str, bool] = {}
     # The replies after which a transaction with many steps might have been deferred.
     replies: int = 0
+    # For each step whose rollback waits for another one, the reason that the log has.
+    rollback_waits: dict[str, str] | None = None
 
     def count_reply(self) -> int:
         self.replies += 1
@@ -87,6 +89,17 @@ class Trouble(msgspec.Struct, eq=False):
 
     def is_looked_up(self, step: str) -> bool:
         return step in (self.looked_up_ms or ())
+
+    def note_rollback_wait(self, step: str, reason: str) -> bool:
+        """Return whether the reason is new."""
+        waits = self.rollback_waits or {}
+        self.rollback_waits = waits | {step: reason}
+        return waits.get(step) != reason
+
+    def take_rollback_waits(self) -> list[str]:
+        steps = list(self.rollback_waits or ())
+        self.rollback_waits = None
+        return steps
 
     def restore_resolved_steps(self, stored: StoredTransaction) -> None:
         self.resolved_steps = {

@@ -31,6 +31,8 @@ EXPLANATIONS: Final[Mapping[str, str]] = {
     RuleName.FINISH_BACKOFF: "A commit, rollback or after-commit step has failed, and is retried "
     "after a pause.",
     RuleName.BACKLOG: "An after-commit step is waiting on disk until its service has room.",
+    RuleName.ROLLBACK_ORDER: "A step is undone only after the steps that followed it, or once an "
+    "operator has resolved their rollbacks.",
     # Reruns for the sake of others.
     RuleName.STALL: "The order gives way, because one of its steps is stuck and others may need "
     "its locks. It keeps its holds.",
@@ -153,6 +155,8 @@ def merged(known: list[AppliedRule], live: AppliedRule | None) -> list[AppliedRu
 def _rule_of_wait(wait: Parked) -> RuleName:
     if wait.deferral is not None:
         return RuleName.BACKLOG
+    if wait.reason_code == Reason.ROLLBACK_ORDER:
+        return RuleName.ROLLBACK_ORDER
     if blames_provider(wait.message):
         return RuleName.BACKOFF
     return RuleName.RATE_LIMIT if wait.reason_code == Reason.RATE_LIMIT else RuleName.NOT_YET

@@ -154,7 +154,7 @@ class LogContents(Contents):
             del self.acts[number]
 
     def write(self, changes: LogChanges) -> None:
-        if changes.records or changes.flow_states:
+        if changes.records or changes.flow_states or changes.due:
             self._write_records(changes)
         for recoveries, taken_sequence, txn in changes.recovered:
             self._update(txn, recoveries=recoveries)

@@ -9,19 +9,7 @@ import pytest
 from pydantic import BaseModel
 
 from diner import Meal, Ticket, app, cancel_ticket, diner, open_ticket, tickets, till, verdict
-from raytx import (
-    Abort,
-    App,
-    DefiniteError,
-    Flow,
-    RetryPolicy,
-    RollbackOrder,
-    Saga,
-    Step,
-    StepError,
-    Subflow,
-    Tx,
-)
+from raytx import Abort, App, DefiniteError, Flow, RetryPolicy, Saga, Step, StepError, Subflow, Tx
 from raytx.definitions.definition import INPUT_BYTES_MAX
 from raytx.limits import NESTING_MAX
 from raytx.testing import given
@@ -103,13 +91,13 @@ def test_a_cancel_stops_a_do_that_is_still_running():
     assert [one.decided.code for one in children(ended, "do")] == ["E_CANCELLED"]
 
 
-def test_several_subflows_are_undone_in_the_flows_rollback_order():
+def test_several_subflows_are_undone_newest_first():
     async def run(tx: Tx, meal: Meal) -> None:
         for name in "abc":
             await tx.step(OPENING, Meal(id=name))
         raise Abort("NO")
 
-    scenario = given(diner(run, rollback_order=RollbackOrder.REVERSED)).submitted("dine", {})
+    scenario = given(diner(run)).submitted("dine", {})
     assert events(scenario.expect("ABORTED"))[3:] == ["c cancelled", "b cancelled", "a cancelled"]
 
 

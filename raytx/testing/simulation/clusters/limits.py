@@ -17,7 +17,6 @@ from raytx.actors.runtime.stored_state import store
 from raytx.orchestrator.core import coordinator
 from raytx.orchestrator.core.commit import finishing
 from raytx.orchestrator.core.flows import (
-    abandoned_steps,
     driver,
     resident_flows,
     signals,
@@ -26,7 +25,7 @@ from raytx.orchestrator.core.flows import (
     wake_quota,
 )
 from raytx.orchestrator.core.load import deferrals, outlets
-from raytx.orchestrator.core.policy import failures, isolation
+from raytx.orchestrator.core.policy import failures, isolation, rollbacks
 from raytx.orchestrator.core.policy import locks as lock_rules
 from raytx.orchestrator.core.recovery import recovery
 from raytx.orchestrator.core.state import not_yet
@@ -82,7 +81,9 @@ _OTHER_LIMITS = (
     ("parking.FAULT_ATTEMPTS", failures, "FAULT_ATTEMPTS", 2),
     ("recovery.ACTIVE_MAX", recovery, "ACTIVE_MAX", 1),
     ("driver.SIBLINGS_WAIT_MS", unanswered_steps, "SIBLINGS_WAIT_MS", 20),
-    ("driver.ROLLBACK_WAIT_MS", abandoned_steps, "ROLLBACK_WAIT_MS", 20),
+    ("driver.ROLLBACK_WAIT_MS", rollbacks, "WAIT_MS_MAX", 20),
+    ("rollbacks.FIRST_CHECK_MS", rollbacks, "FIRST_CHECK_MS", 20),
+    ("rollbacks.CHECK_MS_MIN", rollbacks, "CHECK_MS_MIN", 200),
     ("driver.FIRST_TIMER_MS", driver, "FIRST_TIMER_MS", 20),
     ("sleepers.TIMER_MS_MAX", sleepers, "TIMER_MS_MAX", 200),
     ("signals.PENDING_MS_MAX", signals, "PENDING_MS_MAX", 200),

@@ -59,7 +59,6 @@ HARMFUL = {
     ],
     "`after` of step 'review' was ['pay'] and is now []": [('after=["pay"], ', "")],
     "`kind` of step 'pay' was 'def' and is now 'def with ask'": [ASKS],
-    "`rollback_order` was 'parallel' and is now 'reversed'": [(".PARALLEL", ".REVERSED")],
     "no longer has this version. To deploy the new code, keep version 1 in": [NEW_VERSION],
     "input cannot be read: room: Field required": [REQUIRED_IN_INPUT],
     "input has the field 'nights', which the new model lacks": [("nights", "days")],
@@ -354,3 +353,10 @@ def test_backups_and_copies_include_the_saga_definitions(
         hostel.check(("a reviewer", "the manager"))
         assert "step 'review' was removed" in hostel.refusal(*NO_APPROVAL)
         assert "'amount' differs" in hostel.refusal(DEARER)
+
+
+def test_an_open_transaction_with_a_stored_order_lets_the_rollback_order_change(
+    hostel: Hostel,
+) -> None:
+    hostel.run("ends", "waits")
+    hostel.check((".PARALLEL", ".REVERSED"))

@@ -183,23 +183,20 @@ def test_a_new_shard_keeps_the_order(aborts, rounds):
     assert bench.rounds() == [{one} for one in (first, *rounds)]
 
 
-def test_in_reverse_order_a_provider_does_not_wait_for_undos_that_need_an_operator():
-    bench = FinishBench(flow("take", "a", "b", aborts=True), RollbackOrder.REVERSED)
-    assert bench.waiting() == {"b"}
-    bench.park("b")
-    assert bench.waiting() == {"take"}
-
-
-def test_in_reverse_order_a_provider_waits_for_undos_that_a_parked_one_does_not_block():
-    bench = FinishBench(flow("take", "a full south", "b", aborts=True), RollbackOrder.REVERSED)
-    bench.park("b")
-    assert bench.rounds() == [{"a"}, {"take"}]
-
-
-def test_in_reverse_order_an_undo_goes_on_after_a_parked_provider():
-    bench = FinishBench(flow("first full south", "a", "take", aborts=True), RollbackOrder.REVERSED)
-    bench.park("take")
-    assert bench.rounds() == [{"a"}, {"first"}]
+@pytest.mark.parametrize(
+    ("steps", "rounds"),
+    [
+        (("take", "a", "b"), [{"a"}, {"take"}]),
+        (("take", "a full south", "b"), [{"a"}, {"take"}]),
+        (("first full south", "a", "take"), [{"a"}, {"first"}]),
+    ],
+)
+def test_in_reverse_order_every_service_waits_for_a_parked_rollback(steps, rounds):
+    bench = FinishBench(flow(*steps, aborts=True), RollbackOrder.REVERSED)
+    bench.park(steps[-1])
+    assert bench.waiting() == set()
+    bench.act(ActKind.RESOLVE, steps[-1])
+    assert [one - {steps[-1]} for one in bench.rounds()] == rounds
 
 
 @pytest.mark.parametrize(("operation", "waits"), [("full", True), ("undone", False)])
@@ -276,3 +273,40 @@ def test_finishing_looks_at_each_step_a_few_times(aborts, order, monkeypatch):
     assert len(bench.rounds()) >= 60
     assert bench.stored().ended_ms
     assert 0 < looks.call_count < 5 * 90
+
+
+@pytest.mark.parametrize("fallback", ["direct", "transact"])
+def test_a_database_goes_on_while_its_undo_waits_for_another_service(fallback):
+    async def function(tx):
+        with suppress(Abort):
+            async with tx.attempt():
+                await flow("a", "take", aborts=True)(tx)
+        await (direct(tx, "b") if fallback == "direct" else tx.step("north.pay", Number()))
+        tx.after_commit(stock.perform_mail, Number())
+
+    bench = FinishBench(function, RollbackOrder.REVERSED)
+    bench.tick(1_000)
+    commit = "b" if fallback == "direct" else SEAL
+    assert bench.waiting() == {"take", commit}
+    bench.acknowledge(commit)
+    assert bench.rounds() == [{"take", "mail"}, {"a"}]
+
+
+def test_an_undo_that_a_flow_has_passed_does_not_run_into_its_locks():
+    async def function(tx):
+        with suppress(Abort):
+            async with tx.attempt():
+                await flow("a", "take", aborts=True)(tx)
+        await tx.step("north.pay", Number())
+        await tx.step("south.pay", Number(), name="slow")
+
+    class SlowBench(FinishBench):
+        def _is_silent(self, command):
+            return command.step == "slow" or super()._is_silent(command)
+
+    bench = SlowBench(function, RollbackOrder.REVERSED)
+    bench.tick(1_000)
+    bench.acknowledge("take")
+    assert bench.waiting() == {"slow"}
+    bench.cancel()
+    assert "a" in bench.waiting()

@@ -107,7 +107,7 @@ def test_an_inquiry_rolls_a_step_back_once_the_later_steps_have_acknowledged() -
     assert settled(core, transaction, "a") == [("a", Kind.ROLLBACK)]
 
 
-def test_a_parked_step_does_not_delay_the_steps_before_it() -> None:
+def test_a_parked_step_delays_the_steps_before_it() -> None:
     core, transaction, _ = aborting()
     core.receive(
         [
@@ -122,7 +122,7 @@ def test_a_parked_step_does_not_delay_the_steps_before_it() -> None:
         ],
         1_000,
     )
-    assert settled(core, transaction, "a") == [("a", Kind.ROLLBACK)]
+    assert settled(core, transaction, "a") == [("a", Kind.PREPARE)]
 
 
 def test_a_commit_waits_for_no_other_step() -> None:

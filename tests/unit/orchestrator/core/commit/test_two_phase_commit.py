@@ -489,7 +489,7 @@ def test_a_reversed_rollback_goes_step_by_step_in_reverse_order() -> None:
     (a,) = commands(bench.begun())
     (b,) = commands(bench.reply(a, Status.YES))
     (c,) = commands(bench.reply(b, Status.YES))
-    (last,) = commands(bench.stored(bench.reply(c, Status.NO, "NO")))
+    (last,) = commands(bench.stored(bench.reply(c, Status.NO, "E_UNAVAILABLE")))
     assert last.step == "c"
     assert last.kind == Kind.ROLLBACK
     (middle,) = commands(bench.reply(last, Status.ACK))
@@ -511,17 +511,26 @@ def test_a_reversed_rollback_skips_steps_that_were_never_sent() -> None:
     assert sent(recovered.adopted) == [("b", "ROLLBACK", 1)]
 
 
-def test_in_a_reversed_rollback_a_parked_step_delays_no_other_step() -> None:
+def test_a_parked_rollback_keeps_the_steps_before_it_waiting() -> None:
     bench = CoreBench(saga(step("a"), step("b", "a"), rollback_order=REVERSED))
     (a,) = commands(bench.begun())
     (b,) = commands(bench.reply(a, Status.YES))
-    (rollback,) = commands(bench.stored(bench.reply(b, Status.NO, "NO")))
+    (rollback,) = commands(bench.stored(bench.reply(b, Status.NO, "E_UNAVAILABLE")))
     effects = bench.reply(rollback, Status.VIOLATION, "E_VIOLATION")
-    assert sent(effects) == [("a", "ROLLBACK", 1)]
-    assert codes(effects) == [("Parked", "E_VIOLATION")]
-    # The parked step keeps the transaction open.
-    assert not bench.reply(commands(effects)[0], Status.ACK).records
-    assert bench.core.open_count == 1
+    assert sent(effects) == []
+    assert [(one.step, one.kind.name) for one in effects.records] == [
+        ("b", "PARKED"),
+        ("a", "WAITING"),
+    ]
+    assert sent(bench.reply(rollback, Status.ACK)) == [("a", "ROLLBACK", 1)]
+
+
+def test_a_step_that_its_handler_has_refused_delays_no_rollback() -> None:
+    bench = CoreBench(saga(step("a"), step("b", "a"), rollback_order=REVERSED))
+    (a,) = commands(bench.begun())
+    (b,) = commands(bench.reply(a, Status.YES))
+    effects = bench.stored(bench.reply(b, Status.NO, "SOLD"))
+    assert sent(effects) == [("a", "ROLLBACK", 1), ("b", "ROLLBACK", 1)]
 
 
 def test_a_parked_rollback_does_not_delay_parallel_rollbacks() -> None:

@@ -217,30 +217,6 @@ def test_changed_code_cannot_commit_a_step_that_was_rolled_back() -> None:
     assert "kept the step seat" in bench.stored().decided.message
 
 
-def test_reversed_rollbacks_keep_their_order_even_while_the_flow_sleeps() -> None:
-    async def two_stages(tx, _) -> None:
-        async def branch() -> None:
-            await ship(tx, name="first")
-            await take(tx, -1, name="room")
-
-        with suppress(StepFailed):
-            await tx.gather(branch())
-        await tx.wait(approval)
-
-    bench = with_silent_rollback(two_stages, "room", rollback_order=RollbackOrder.REVERSED)
-    assert bench.steps(ROLLBACK) == ["room"]
-    assert bench.inquire("first") == "PREPARE"
-    bench.tick(1_100)
-    assert bench.said(1) == WAITING
-    assert bench.inquire("first") == ""
-    assert bench.inquire("room") == "ROLLBACK"
-    bench.silent = set()
-    bench.sent = []
-    bench.signal()
-    assert bench.steps(ROLLBACK) == ["room", "first"]
-    assert bench.stored().state == TransactionState.COMMITTED
-
-
 def test_a_stage_records_each_rollback_once() -> None:
     async def twice(tx, _) -> None:
         await seat_without_room(tx)

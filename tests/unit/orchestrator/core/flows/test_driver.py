@@ -224,6 +224,8 @@ def test_reversed_rollbacks_go_stage_by_stage(is_recovered: bool) -> None:
     assert bench.steps(ROLLBACK) == ["d", "b", "c"]
     assert bench.inquire("a") == "PREPARE"
     bench.reply(bench.sent[-1], Status.VIOLATION)
+    assert bench.steps(ROLLBACK) == ["d", "b", "c"]
+    bench.act(ActKind.RESOLVE, "c")
     assert bench.steps(ROLLBACK) == ["d", "b", "c", "a"]
 
 
@@ -329,7 +331,8 @@ def test_a_successor_resends_a_parked_rollback_of_an_earlier_stage(is_resolved: 
     bench.silent = set()
     bench.sent = []
     bench.restart()
-    assert bench.steps(ROLLBACK) == ["second", "first"]
+    # A resolved step has nothing left to undo, and so does not wait.
+    assert bench.steps(ROLLBACK) == (["first", "second"] if is_resolved else ["second", "first"])
     assert bench.stored().state == TransactionState.ABORTED
     assert bench.stored().resolved == []
 

@@ -232,7 +232,7 @@ def test_reversed_rollbacks_keep_their_order_but_locks_are_released_at_once() ->
     (c,) = commands(bench.begun())
     (a,) = commands(bench.reply(c, Status.YES))
     (d,) = commands(bench.reply(a, Status.YES))
-    undo_a, undo_d = commands(bench.stored(bench.reply(d, Status.NO, "FULL")))
+    undo_a, undo_d = commands(bench.stored(bench.reply(d, Status.NO, "E_UNAVAILABLE")))
     assert undo_a.step == "a"
     assert undo_d.step == "d"
     assert sent(bench.reply(undo_a, Status.ACK)) == []

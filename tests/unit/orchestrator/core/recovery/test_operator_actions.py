@@ -278,11 +278,9 @@ def test_a_reversed_rollback_does_not_wait_for_a_resolved_step() -> None:
     (rollback,) = commands(bench.adopted)
     told_off = bench.reply(rollback, Status.ERROR, "E_BROKEN")
     bench.stored(told_off)
-    (other,) = commands(told_off)
-    bench.reply(other, Status.ACK)
-    assert codes(bench.stored(act(bench, ActKind.RESOLVE, rollback.transaction, "b"))) == [
-        ("Ended", "")
-    ]
+    assert commands(told_off) == []
+    (other,) = commands(bench.stored(act(bench, ActKind.RESOLVE, rollback.transaction, "b")))
+    assert codes(bench.reply(other, Status.ACK)) == [("Ended", "")]
 
 
 def pause(*paused: tuple[str, str], version: int = 1) -> Pauses:

@@ -1,0 +1,107 @@
+"""Records in the log which rollbacks wait for which, so that operators can see the reason.
+
+Most rollbacks take milliseconds, so a wait is recorded only once the awaited rollback is slow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.core_call import CoreCall
+from raytx.orchestrator.core.state.not_yet import RECORD_AFTER_MS
+from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction, fate_of
+from raytx.wire.messages import Kind
+from raytx.wire.reasons import Reason
+from raytx.wire.records import Parked
+
+# A long flow records only the waits of the steps that are next.
+RECORDED_MAX: Final = 16
+
+
+@dataclass(eq=False)
+class RollbackWaits:
+    _call: CoreCall
+    _delivery: Delivery
+
+    def review(self, txn: Transaction) -> None:
+        """Bring the log up to date. Call this when a rollback has not succeeded at once."""
+        waiting = list(islice(_unsent_rollbacks(txn), RECORDED_MAX))
+        if txn.ended or not waiting:
+            return
+        slow = self._slow_rollbacks(txn)
+        for progress in waiting:
+            step = progress.step
+            awaited = (other for other in slow if txn.driver.is_undone_after(txn, step, other))
+            if other := next(awaited, None):
+                self._record(txn, progress, _reason(other))
+
+    def end(self, txn: Transaction, progress: StepProgress) -> None:
+        """If a waiting rollback is sent now, the reasons of all recorded waits are outdated."""
+        if progress.step.name in (txn.trouble.rollback_waits or ()) and not txn.ended:
+            for step in txn.trouble.take_rollback_waits():
+                self._call.append(Parked.end_wait(txn.id, step, self._call.wall_ms))
+
+    def _slow_rollbacks(self, txn: Transaction) -> list[StepProgress]:
+        """Return the slow rollbacks, the parked ones first, and set a timer for the others."""
+        slow = []
+        for progress in txn.steps.values():
+            if progress.phase is not Phase.FINISHING or progress.kind is not Kind.ROLLBACK:
+                continue
+            slow_from_ms = progress.first_sent_ms + RECORD_AFTER_MS
+            if progress.parked or slow_from_ms <= self._call.now_ms:
+                slow.append(progress)
+            else:
+                self._delivery.arm(txn, slow_from_ms)
+        return sorted(slow, key=lambda progress: not progress.parked)
+
+    def _record(self, txn: Transaction, progress: StepProgress, reason: str) -> None:
+        step = progress.step
+        if txn.trouble.note_rollback_wait(step.name, reason):
+            record = Parked.wait(
+                txn.id,
+                step.name,
+                self._call.wall_ms,
+                reason=reason,
+                service=step.service,
+                reason_code=Reason.ROLLBACK_ORDER,
+            )
+            self._call.append(record)
+
+
+def _unsent_rollbacks(txn: Transaction) -> Iterator[StepProgress]:
+    """Yield the steps that are to be undone but have to wait, the latest first."""
+    if txn.decided is not None:
+        names = (
+            name
+            for name in reversed(txn.steps)
+            if fate_of(txn.decided, name, is_locking=False) is Kind.ROLLBACK
+        )
+    elif txn.flow is not None and txn.flow.unreleased:
+        names = (name for name in reversed(txn.steps) if name in txn.flow.unreleased)
+    else:
+        return
+    for name in names:
+        progress = txn.steps[name]
+        is_unsent = progress.phase < Phase.FINISHING and not progress.step.is_performed
+        if is_unsent and progress is not txn.turn:
+            yield progress
+
+
+def _reason(awaited: StepProgress) -> str:
+    """The text has no error code, because a code that kept changing would fill the log."""
+    if awaited.parked:
+        why = "is parked"
+    elif awaited.error_code:
+        why = "keeps failing"
+    elif awaited.is_undone_once:
+        why = "is repeated once its unanswered call can no longer arrive"
+    else:
+        why = "has not finished"
+    step = awaited.step
+    return f"its rollback waits for that of step {step.name} at {step.service}, which {why}"

@@ -1,0 +1,71 @@
+"""Finishes the rollbacks of abandoned steps while their flow sleeps.
+
+A flow does not stay awake for a slow rollback. The stage of its wait says that rollbacks are left,
+and the log then reports the sleeper as due from time to time, without waking it. The shard opens a
+copy of the transaction that runs no code and can decide nothing. That copy only sends the rollbacks
+in their order. Once they are done, a `RolledBack` record ends the log's checks.
+
+A copy may be dropped at any time, because the next check or the wake starts over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.flows.abandoned_steps import rollbacks_due
+from raytx.orchestrator.core.flows.step_answers import flow_of
+from raytx.orchestrator.core.recovery.recovery import Recovery
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.wire.messages import Reply
+from raytx.wire.records import RolledBack, StoredTransaction
+
+# Beyond this number, each new copy replaces the oldest one.
+COPIES_MAX: Final = 1_024
+
+
+class SleepersRollbacks:
+    """`by_id` has the copies, which are not among the shard's open transactions."""
+
+    def __init__(self, protocol: TwoPhaseCommit, recovery: Recovery) -> None:
+        self._protocol = protocol
+        self._recovery = recovery
+        self.by_id: dict[str, Transaction] = {}
+
+    def check(self, sleeper: StoredTransaction) -> None:
+        """Send a sleeper's rollbacks, unless that is under way already."""
+        if sleeper.begun.transaction in self.by_id:
+            return
+        if len(self.by_id) >= COPIES_MAX:
+            self.drop(next(iter(self.by_id)))
+        txn = self._recovery.copy_of(sleeper)
+        self.by_id[txn.id] = txn
+        for progress in rollbacks_due(txn, flow_of(txn)):
+            self._protocol.finishing.roll_back_abandoned(txn, progress)
+        self._end_if_done(txn)
+
+    def on_reply(self, reply: Reply) -> None:
+        if (txn := self.by_id.get(reply.transaction)) is not None:
+            self._protocol.on_reply(txn, reply)
+            self._end_if_done(txn)
+
+    def on_timer(self, identity: str) -> None:
+        txn = self.by_id.get(identity)
+        if txn is not None and txn.armed_ms <= self._protocol.call.now_ms:
+            self._protocol.on_due(txn)
+
+    def drop(self, identity: str) -> None:
+        if (txn := self.by_id.pop(identity, None)) is not None:
+            for progress in txn.steps.values():
+                progress.stop_awaiting()
+
+    def drop_partitions(self, partitions: Collection[int]) -> None:
+        for txn in [txn for txn in self.by_id.values() if txn.partition in partitions]:
+            self.drop(txn.id)
+
+    def _end_if_done(self, txn: Transaction) -> None:
+        flow = flow_of(txn)
+        if not flow.unreleased:
+            self._protocol.call.append(RolledBack(txn.id, flow.records.stages[-1].number))
+            self.drop(txn.id)

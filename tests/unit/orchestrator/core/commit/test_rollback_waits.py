@@ -1,0 +1,73 @@
+"""The log says which rollback waits for which, and why."""
+
+import pytest
+
+from raytx import Abort
+from raytx.orchestrator.core.commit.rollback_waits import RECORDED_MAX
+from raytx.wire.messages import Status
+from raytx.wire.records import UNANSWERED, Parked
+from unit.orchestrator.core.flows.flow_bench import ship, take
+from unit.orchestrator.core.flows.undo_bench import UndoBench
+
+WAITS = "its rollback waits for that of step machine at post, which "
+
+
+def aborted(earlier=("gpu", "card")):
+    async def function(tx, _):
+        for name in earlier:
+            await take(tx, name=name)
+        await ship(tx, name="machine")
+        raise Abort("NO")
+
+    bench = UndoBench(function)
+    bench.submit()
+    return bench
+
+
+def count_records(bench):
+    return sum(isinstance(one, Parked) and one.is_wait for one in bench.records)
+
+
+def test_quick_rollbacks_cost_no_record():
+    bench = aborted()
+    bench.answer("machine", Status.WORKING)
+    bench.tick(900)
+    bench.rounds()
+    assert count_records(bench) == 0
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "why"),
+    [
+        (Status.WORKING, "", "has not finished"),
+        (Status.WORKING, UNANSWERED, "is repeated once its unanswered call can no longer arrive"),
+        (Status.ERROR, "E_SERVICE_ERROR", "keeps failing"),
+        (Status.NO, "LOCKED", "is parked"),
+    ],
+)
+def test_each_waiting_step_names_the_slow_rollback(status, code, why):
+    bench = aborted()
+    bench.answer("machine", status, code=code)
+    bench.tick(1_100)
+    assert bench.recorded_waits() == {"gpu": WAITS + why, "card": WAITS + why}
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_wait_is_recorded_once_for_each_reason_and_ends_with_its_rollback(is_restarted):
+    bench = aborted()
+    bench.tick(600_000)
+    if is_restarted:
+        bench.crash()
+        bench.tick(60_000)
+    assert count_records(bench) == 4
+    bench.acknowledge("machine")
+    assert bench.recorded_waits() == {}
+    bench.tick(1_100)
+    assert "step card at stock" in bench.recorded_waits()["gpu"]
+
+
+def test_a_long_flow_records_only_the_steps_that_are_next():
+    names = [f"s{number}" for number in range(100)]
+    bench = aborted(names)
+    bench.tick(1_100)
+    assert set(bench.recorded_waits()) == set(names[-RECORDED_MAX:])
