@@ -9,6 +9,7 @@ from seeded.patching import Bug, Edit
 _COORDINATOR = "raytx.orchestrator.core.coordinator:Coordinator"
 _SAGA_DRIVER = "raytx.orchestrator.core.sagas.driver:SagaDriver"
 _FLOW_DRIVER = "raytx.orchestrator.core.flows.driver:FlowDriver"
+_ORDER = "raytx.orchestrator.core.commit.rollback_order"
 _RECOVERY = "raytx.orchestrator.core.recovery.recovery:Recovery"
 _FINISHING = "raytx.orchestrator.core.commit.finishing:Finishing"
 
@@ -53,6 +54,37 @@ CORE: Final = (
                 "OutcomeMessage(caller.number, txn.id, OutcomeStatus.COMMITTED)))",
             ),
         ),
+    ),
+    Bug(
+        "a flow's steps are undone all at once",
+        "after the decision, an earlier step is undone while a later one still has its effect",
+        (Edit(f"{_ORDER}:LatestStageFirst.must_wait", "self._current_stage(txn)", "UNLOGGED"),),
+        "generated",
+    ),
+    Bug(
+        "a failed block is undone all at once",
+        "before the decision, an earlier step is undone while a later one still has its effect",
+        (
+            Edit(
+                "raytx.orchestrator.core.flows.abandoned_steps:rollbacks_due",
+                "waits_for_stage(progress, latest)",
+                "False",
+            ),
+        ),
+        "generated",
+    ),
+    Bug(
+        "a parked rollback lets earlier ones go ahead",
+        "a step is undone during the outage that keeps a dependent step in effect",
+        (
+            Edit(
+                f"{_SAGA_DRIVER}.is_undone_after",
+                "if is_unsent or",
+                "if other.parked or is_unsent or",
+            ),
+            Edit(f"{_FINISHING}.park_finish", "self.performs.send_ready(txn)", "self.finish(txn)"),
+        ),
+        "trip",
     ),
     Bug(
         "a stage is sent before it is durable",

@@ -61,6 +61,8 @@ class CheckedService(SimulatedService):
                 self.cluster.coverage.fire("rollback_during_external_call")
             self.cluster.turn_holders.note_command(self.role, command)
             self._check_decided(command)
+            if early := self.cluster.undo_order.note_command(command):
+                self.cluster.violation(Guarantee.ATOMIC, early)
 
     def replied(self, peer: str, reply: Reply) -> None:
         cluster = self.cluster
@@ -70,6 +72,7 @@ class CheckedService(SimulatedService):
         super().replied(peer, reply)
         if self.role in cluster.databases:
             cluster.sql_answers.note(reply)
+        cluster.undo_order.note_reply(reply)
         self._check_turns(reply)
         self._check_durability(reply)
 
