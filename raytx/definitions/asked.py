@@ -258,6 +258,10 @@ class Asked:
             )
         return self
 
+    def advance_to(self, at_ms: int) -> None:
+        """Move `Tx.now` on. It never runs backwards, although the wall clock may."""
+        self.now_ms = max(self.now_ms, at_ms)
+
     def close_branches(
         self,
         branches: Collection[tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],

@@ -158,9 +158,11 @@ class Tx:
 
     @property
     def now(self) -> datetime:
-        """When the transaction began or, after a wait, when it woke up; in UTC.
+        """When the flow last got the answer of a step or ended a wait; in UTC, to the millisecond.
 
-        A start that was delayed with `at` counts as a wait.
+        At first, it is the time at which the flow began. It never runs backwards, and a replay gets
+        the same times. A `transact_` step does not advance it. Keep it in a variable if several
+        steps need the same date.
         """
         return EPOCH + self._asked.now_ms * MS
 

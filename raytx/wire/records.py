@@ -135,6 +135,9 @@ class Begun(Wire, frozen=True, tag="begun"):
     # Whether it is undone in reverse order; None before data format 32. A flow repeats this in its
     # first stage.
     reversed_rollback: bool | None = None
+    # Whether answers and events advance a flow's `Tx.now`; from data format 32 on. Otherwise only
+    # its wakes set that time.
+    advances_now: bool = False
 
     @property
     def identity(self) -> str:
@@ -214,6 +217,9 @@ class StepAnswer(Wire, frozen=True):
     message: str = ""
     # Whether this locking step failed without a vote, and is in no entry of its execution.
     is_left_out: bool = False
+    # When the function got the answers of this step's stage, in Unix ms by the wall clock. It is 0
+    # for a locking step, and unless `Begun.advances_now` is set.
+    at_ms: int = 0
 
 
 class AnsweredStep(Wire, frozen=True):

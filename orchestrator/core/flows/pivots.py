@@ -63,6 +63,6 @@ class Pivots(msgspec.Struct, eq=False):
 
     def with_answer(self, end: FlowEnd) -> FlowEnd:
         """Add the latest answer to an ABORT, for the outcome and for the rules of redrives."""
-        if self.answer is None or self.answer in end.answers:
+        if self.answer is None or any(one.step == self.answer.step for one in end.answers):
             return end
         return replace(end, answers=[self.answer, *end.answers])

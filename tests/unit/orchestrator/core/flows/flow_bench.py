@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 from pydantic import BaseModel
 
@@ -14,6 +15,7 @@ from raytx.app_code.cpu_limit import thread_limit
 from raytx.definitions.definition import Definition, decode_plain, encode_plain
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
+from raytx.orchestrator.core.intake import Intake
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.storage.memory.journal import Journal
@@ -88,6 +90,14 @@ def flow_of(function: Callable[..., Any], **changes: Any) -> Flow:
         "events": [approval],
     }
     return Flow(run=function, **(parts | changes))
+
+
+def begin_as_earlier_release(patch: pytest.MonkeyPatch) -> None:
+    """Give new transactions the rule for `Tx.now` from before data format 32."""
+    new_begun = Intake._new_begun
+    patch.setattr(
+        Intake, "_new_begun", lambda *given: replace(new_begun(*given), advances_now=False)
+    )
 
 
 class FlowBench:

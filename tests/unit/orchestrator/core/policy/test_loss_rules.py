@@ -12,7 +12,15 @@ from raytx.orchestrator.shard.relay import _request_of
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.wire.messages import ActKind, Kind
 from raytx.wire.records import Act
-from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, approval, stock, take
+from unit.orchestrator.core.flows.flow_bench import (
+    DAY_MS,
+    FlowBench,
+    Number,
+    approval,
+    begin_as_earlier_release,
+    stock,
+    take,
+)
 from unit.orchestrator.core.lost_commits import lose_commits
 
 PARKED = [("", "E_FAILOVER")]
@@ -182,9 +190,10 @@ def test_closing_ends_the_doubt_of_only_the_loss_that_the_operator_has_seen() ->
 def of_release_0_3(flow, monkeypatch) -> FlowBench:
     with monkeypatch.context() as patch:
         patch.setattr(LogStore, "_note_upgrade", lambda *_: None)
+        begin_as_earlier_release(patch)
         bench = FlowBench(flow, external={("stock", "take")})
-    bench.silent = {"take"}
-    bench.submit()
+        bench.silent = {"take"}
+        bench.submit()
     return bench
 
 
