@@ -8,5 +8,6 @@ from seeded.bugs_of_services import SERVICES
 from seeded.bugs_of_shards import SHARDS
 from seeded.bugs_of_subflows import SUBFLOWS
 from seeded.bugs_of_syncs import SYNCS
+from seeded.bugs_of_time import TIME
 
-BUGS: Final = (*CORE, *SHARDS, *LOG, *SERVICES, *SYNCS, *SUBFLOWS)
+BUGS: Final = (*CORE, *SHARDS, *LOG, *SERVICES, *SYNCS, *SUBFLOWS, *TIME)

@@ -471,6 +471,8 @@ class _FlowRun:
                 continue
             name = f"s{index}" + "_odd" * (task.depends and is_odd)
             request = _request(task, f"{self.tx.transaction}/{name}", seen)
+            if task.depends and self.number % 2:
+                request = request.model_copy(update={"asked_at": self.tx.now})
             timeout = timedelta(milliseconds=task.timeout_ms) if task.timeout_ms else None
             operation = "book" if self._voids_by_id(index) else task.operation
             step = self.tx.step(f"{task.service}.{operation}", request, name=name, timeout=timeout)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 from itertools import islice
 from math import inf
 from typing import Any, NamedTuple, NoReturn
@@ -57,6 +58,8 @@ class Program(BaseModel):
     loops: bool = False
     # Whether the result includes the counter's value.
     tells: bool = True
+    # The flow's `tx.now`. No service reads it, but a replay must send it again.
+    asked_at: datetime | None = None
     # These fields are for the compensating services.
     owner: str = ""
     mood: str = "yes"

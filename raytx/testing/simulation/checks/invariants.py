@@ -49,6 +49,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from _answers(cluster, log)
         yield from _contents(cluster, log, readers)
         yield from _needless_aborts(cluster)
+        yield from _times(cluster)
         if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
             yield from _isolation(cluster, log, readers)
         orphans = _orphans(cluster, log, readers, still_open)
@@ -129,6 +130,13 @@ def _isolation(
             anomalies(cluster, records, states, log.transactions),
         )
         yield from ((Guarantee.SERIALIZABLE, text) for text in found)
+
+
+def _times(cluster: SimulatedCluster) -> Iterator[Finding]:
+    if flows_of(cluster.app):
+        records = (stored.record for stored in cluster.stores.whole_log())
+        for text in cluster.flow_times.mistakes(cluster.app, records):
+            yield Guarantee.TIMELY, text
 
 
 def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:

@@ -18,6 +18,7 @@ class Guarantee(LetteredRule):
     LIVE = "L", "every transaction ends"
     LEGAL = "M", "steps follow the ledger's table"
     INTACT = "R", "stored data is correct"
+    TIMELY = "T", "tx.now advances, and is the same on replay"
     WOKEN = "W", "flows wake when they should, and no event is lost"
     EXACTLY_ONCE = "X", "each effect happens once"
     NO_BUG = "bug", "no process raises"
