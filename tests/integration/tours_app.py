@@ -42,6 +42,7 @@ class Cards(Service):
 cards = Cards()
 turns = Turns()
 new_password = Event("new_password", str)
+returned = Event("returned", bool)
 
 
 @Flow.define(services=[cards, turns])
@@ -54,6 +55,17 @@ async def book(tx: Tx, tour: Tour) -> None:
 async def refund(tx: Tx, tour: Tour) -> None:
     await turns.take(tx, tour.account)
     await tx.step(cards.perform_refund, tour)
+
+
+@Flow.define(services=[cards, turns], events=[returned], deadline_ms=300_000)
+async def rent(tx: Tx, tour: Tour) -> tuple[float, float]:
+    await turns.take(tx, tour.account)
+    granted = tx.now
+    await tx.step(cards.prepare_pay, tour)
+    paid = tx.now
+    await tx.step(cards.perform_log_in, paid.isoformat())
+    await tx.wait(returned)
+    return granted.timestamp(), paid.timestamp()
 
 
 @Flow.define(services=[cards, turns], deadline_ms=300_000)
@@ -83,4 +95,4 @@ async def invite(tx: Tx, tour: Tour) -> None:
     tx.start_all(log_in, dict.fromkeys(["ann", "bob", "cem"], tour), key=tour.name, then=report)
 
 
-app = App(flows=[book, refund, buy, log_in, reset, report, invite])
+app = App(flows=[book, rent, refund, buy, log_in, reset, report, invite])

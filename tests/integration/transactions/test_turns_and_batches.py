@@ -1,5 +1,7 @@
 """Turns, batches and lone secrets beside other features, on Ray and in one process."""
 
+import time
+
 import pytest
 from typer.testing import CliRunner
 
@@ -46,6 +48,27 @@ def test_a_turn_lasts_until_an_earlier_step_is_committed(agency):
     (agency.folder / "down").unlink()
     assert refund.outcome(WAIT_S).committed
     assert agency.calls() == ["authorize alps", "capture alps", "refund alps"]
+
+
+def test_tx_now_advances_with_a_turn_and_an_answer_and_is_replayed_after_a_wait(agency):
+    def now_ms():
+        return time.time_ns() // 1_000_000
+
+    first = agency.submit("rent", "first")
+    first.waiting().answer(WAIT_S)
+    (agency.folder / "slow").touch()
+    second = agency.submit("rent", "second")
+    until(lambda: "has the turn" in agency.show("rent/second"))
+    queued_ms = now_ms()
+    agency.client.signal("returned", True, key="rent/first").answer(WAIT_S)
+    until(lambda: "authorize second" in agency.calls())
+    unanswered_ms = now_ms()
+    (agency.folder / "slow").unlink()
+    second.waiting().answer(WAIT_S)
+    asleep_ms = now_ms()
+    agency.client.signal("returned", True, key="rent/second").answer(WAIT_S)
+    granted_ms, paid_ms = (round(at_s * 1_000) for at_s in second.outcome(WAIT_S).value)
+    assert queued_ms <= granted_ms <= unanswered_ms <= paid_ms <= asleep_ms
 
 
 def test_a_holder_with_a_caller_keeps_its_place_at_the_provider(agency):
