@@ -29,11 +29,11 @@ def an_order(n: int) -> OrderId:
     labels=lambda purchase: {"customer": purchase.email},
 )
 async def place(tx: Tx, purchase: Purchase) -> None:
+    lapses = tx.now + timedelta(days=4)
     cents = await tx.step(store.query_price, purchase.sku)
     payment = await tx.step(cards.prepare_hold, purchase.card, cents)
     await tx.step(store.transact_reserve, purchase, payment)
     tx.after_commit(mail.perform_confirm, purchase)
-    lapses = tx.now + timedelta(days=4)
     tx.start(expire, OrderId(id=purchase.id), key=f"expire/{purchase.id}", at=lapses)
 
 
