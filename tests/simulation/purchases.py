@@ -5,7 +5,7 @@ flows are both paid in the lost period and sensitive to the time at which they r
 """
 
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import cache
 
 from raytx import Abort, App, Flow, StepError, Tx, WaitTimeout
@@ -35,26 +35,28 @@ async def order(tx: Tx, data: Input) -> None:
         with suppress(WaitTimeout):
             await tx.wait(VERDICT, timeout=timedelta(days=9))
     await tx.sleep(timedelta(milliseconds=200))
+    woken = tx.now
     await payout(tx, data)
     if "pays out" in plan:
-        days = 9 * _luck(tx)
+        days = 9 * _luck(woken)
         delay = timedelta(days=days if "delays" in plan else 0)
-        tx.start("payout", data, key=f"payout/{tx.transaction}", at=tx.now + delay)
+        tx.start("payout", data, key=f"payout/{tx.transaction}", at=woken + delay)
 
 
 async def payout(tx: Tx, data: Input) -> None:
     plan = plan_of("payout", data.number)
+    began = tx.now
     price = 0
     if "books" in plan:
         ops = [Op("update", ROWS[data.number % len(ROWS)])]
         price = (await tx.step("north.run", Program(ops=ops))).digest
         if "is free" in plan:
             return
-    amount = price + tx.now.microsecond // 2_000 if "prices" in plan else 0
+    amount = price + began.microsecond // 2_000 if "prices" in plan else 0
     for card in range(2):
         with suppress(Abort, StepError):
             async with tx.attempt():
-                is_unlucky = card < _luck(tx)
+                is_unlucky = card < _luck(began)
                 mood = "no" if is_unlucky and "voids" not in plan else "yes"
                 await tx.step("carrier.run", Program(mood=mood, salt=amount), name="charge")
                 if is_unlucky:
@@ -64,8 +66,8 @@ async def payout(tx: Tx, data: Input) -> None:
         raise Abort("SOLD_OUT")
 
 
-def _luck(tx: Tx) -> int:
-    return tx.now.microsecond // 1_000 % 2
+def _luck(now: datetime) -> int:
+    return now.microsecond // 1_000 % 2
 
 
 _SERVICES = [Carrier(), Tables("north")]
