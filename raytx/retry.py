@@ -24,6 +24,8 @@ CALL_MS_MAX = 60_000
 RETRY_AFTER_MS_MAX = 3_600_000
 # Why a step waits while a rate limit holds back its call.
 AWAITS_PERMIT = "waiting for its turn under the provider's rate limit"
+# Why a service has not called a handler; see `CallTerms.is_overdue`.
+OVERDUE = "the step's timeout has passed"
 # Ends the message of a call that failed through no fault of the app. Reports look for this text and
 # the next in stored messages.
 PROVIDER_IS_DOWN = "; the provider is unavailable"

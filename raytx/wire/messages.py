@@ -140,6 +140,8 @@ class CallTerms(Wire, frozen=True):
     found_result: bytes = b""
     # How early a run that the log has lost may have made this call.
     lost_call_ms: int = 0
+    # Whether the step's `timeout` has passed. The service may then only repeat a stored vote.
+    is_overdue: bool = False
 
 
 NO_CALL = CallTerms()

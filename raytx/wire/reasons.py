@@ -23,7 +23,8 @@ class Reason(StrEnum):
     # The error code says all that a rule needs to know.
     OTHER = ""
 
-    # An E_SERVICE_ERROR is an outage or a conflict, which correct code meets too.
+    # An E_SERVICE_ERROR is an outage or a conflict, which correct code meets too. A flow that is
+    # parked for this reason keeps the timeouts of its steps running.
     PASSING_ERROR = "passing_error"
 
     # A step waits because a provider's rate limit holds back its call.

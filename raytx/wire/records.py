@@ -509,6 +509,7 @@ class Parked(Wire, frozen=True, tag="parked"):
         service: str = "",
         failed_step: str = "",
         confirmation: str = "",
+        reason_code: str = Reason.OTHER,
     ) -> Parked:
         """Record that the step needs an operator.
 
@@ -521,7 +522,7 @@ class Parked(Wire, frozen=True, tag="parked"):
             message,
             at_ms,
             service,
-            reason_code=Reason.OTHER,
+            reason_code=reason_code,
             failed_step=failed_step,
             confirmation=confirmation,
         )

@@ -16,6 +16,8 @@ from raytx.wire.receipt_names import OrderName
 from raytx.wire.records import StoredTransaction
 from raytx.wire.step_names import StepKind
 
+_OVERDUE = CallTerms(is_overdue=True)
+
 
 def command_of(
     call: CoreCall, txn: Transaction, progress: StepProgress, *, calls_out: bool
@@ -50,7 +52,7 @@ def command_of(
     elif progress.step_kind is StepKind.SEND:
         return with_keys(command, call, txn)
     elif not calls_out:
-        return command
+        return replace(command, call=_OVERDUE) if _is_overdue(progress, call.now_ms) else command
     return _for_provider(with_keys(command, call, txn), call, txn, progress)
 
 
@@ -145,9 +147,15 @@ def _for_provider(
         command = with_child_terms(call, txn, progress.step.service, command)
         backlog = _backlog_of(txn) if command.is_background else ""
         terms = replace(terms, left_ms=_left_ms(txn, progress, call.now_ms), backlog=backlog)
+        if _is_overdue(progress, call.now_ms):
+            terms = replace(terms, is_overdue=True)
         if txn.pivots is not None and command.step_kind is StepKind.PIVOT:
             terms = replace(terms, found_result=txn.pivots.found_result)
     return replace(command, call=terms)
+
+
+def _is_overdue(progress: StepProgress, now_ms: int) -> bool:
+    return progress.overdue_ms <= now_ms and progress.kind is Kind.PREPARE
 
 
 def _left_ms(txn: Transaction, progress: StepProgress, now_ms: int) -> int:

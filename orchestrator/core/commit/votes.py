@@ -20,6 +20,7 @@ from raytx.orchestrator.core.flows import subflow_steps
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.locks.locking_steps import Executions, describe_locks, execution_of
 from raytx.orchestrator.core.policy import bugs, deadlines, failures, locks
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.not_yet import awaits_permit
 from raytx.orchestrator.core.state.snapshots import (
@@ -67,7 +68,7 @@ class Votes:
             progress.stop_timer()
             txn.driver.on_vote(txn, progress)
         elif status is Status.NO and subflow_steps.outwaits_breaker(txn, progress, reply):
-            # A subflow waits for an open circuit breaker to close, instead of failing.
+            # The step waits for an open circuit breaker to close, instead of failing.
             self.on_transient(txn, progress, replace(reply, status=Status.NOT_YET))
         elif status in REFUSALS:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
@@ -81,6 +82,12 @@ class Votes:
 
     def on_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply that is no vote: the service is still working, or an attempt failed."""
+        if progress.overdue_ms < progress.timeout_ms < NEVER_MS and _shows_missing_vote(reply):
+            progress.note_missing_vote()
+            if progress.timeout_ms <= self._call.now_ms:
+                self.time_out(txn, progress)
+                return
+            self._delivery.arm(txn, progress.timeout_ms)
         if reply.status is Status.WORKING:
             self._attempts.on_working(txn, progress, reply)
             if awaits_permit(txn, progress):
@@ -143,6 +150,7 @@ class Votes:
         progress.note_error(
             progress.error_code or ErrorCode.UNAVAILABLE,
             progress.error_message or "the service does not answer",
+            is_passing=progress.is_passing_error,
         )
         self._delivery.retry_at(txn, progress, progress.step.prepare_retry.attempt_timeout_ms)
         return self._executions.give_way_if_stalled(txn)
@@ -150,7 +158,8 @@ class Votes:
     def _retry(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         is_poll = reply.status is Status.NOT_YET
         has_locking_vote = False
-        progress.note_error("" if is_poll else reply.code, reply.message)
+        code = "" if is_poll else reply.code
+        progress.note_error(code, reply.message, is_passing=reply.is_passing_error)
         self._delivery.log_step(txn, "retry", progress, reply)
         if progress.is_locking:
             execution = execution_of(txn)
@@ -165,6 +174,20 @@ class Votes:
             step,
             is_poll=is_poll,
             has_locking_vote=has_locking_vote,
+            has_timed_sibling=_has_timed_sibling(txn),
             asked_ms=reply.retry_after_ms,
         )
         self._call.enforce(txn, verdict, progress)
+
+
+def _has_timed_sibling(txn: Transaction) -> bool:
+    if txn.flow is None or txn.flow.timeouts is None:
+        return False
+    return txn.flow.has_failure or any(other.timeout_ms < NEVER_MS for other in txn.steps.values())
+
+
+def _shows_missing_vote(reply: Reply) -> bool:
+    """Whether the service has looked for the step's vote, and has found none."""
+    if reply.status is Status.WORKING:
+        return reply.calls > 0 or reply.code == ErrorCode.OVERLOADED
+    return reply.status is not Status.NOT_SERVING

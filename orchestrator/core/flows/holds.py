@@ -23,7 +23,6 @@ from raytx.orchestrator.core.state.hold_waits import HeirWait, HoldWait
 from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.wire.records import UNANSWERED, Part, Staged, StepAnswer
-from raytx.wire.replacements import plain_name
 
 
 class FlowHolds(HoldDriver[Transaction]):
@@ -155,7 +154,8 @@ class FlowHolds(HoldDriver[Transaction]):
         assert txn.holds.aside is not None
         facts = txn.holds.aside.facts
         has_rewound = txn.holds.is_waiting(txn.execution)
-        flow_of(txn).kept_timeout = plain_name(facts.timed_step), facts.timeout_ms
+        if timeouts := flow_of(txn).timeouts:
+            timeouts.keep(facts.timed_step, facts.timeout_ms)
         txn.holds.aside = None
         self._protocol.attempts.review_waits(txn)
         order = order_facts(txn, self._call)

@@ -119,7 +119,7 @@ class LockingVotes:
         if reply.status is not Status.DOUBTED and reply.ticket in (0, known):
             return False
         if reply.code:
-            progress.note_error(reply.code, reply.message)
+            progress.note_error(reply.code, reply.message, is_passing=reply.is_passing_error)
         if reply.status is Status.DOUBTED and reply.message:
             txn.trouble.note_rerun(reply.message)
         if reply.is_stale and execution.has_called:

@@ -11,6 +11,7 @@ import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.wire.records import StoredTransaction
+from raytx.wire.replacements import plain_name
 
 
 class Fault(msgspec.Struct, eq=False):
@@ -23,6 +24,8 @@ class Fault(msgspec.Struct, eq=False):
     attempts: dict[str, int] = {}
     # How many of the flow's stages an automatic retry must not replace.
     kept_stages: int = 0
+    # The plain name of the step that has caused the latest parking, unless that was an outage.
+    broken_step: str = ""
 
 
 class Trouble(msgspec.Struct, eq=False):
@@ -54,8 +57,9 @@ class Trouble(msgspec.Struct, eq=False):
         self.replies += 1
         return self.replies
 
-    def note_fault(self) -> None:
+    def note_fault(self, broken_step: str = "") -> None:
         self.fault = self.fault or Fault()
+        self.fault.broken_step = plain_name(broken_step)
 
     def clear_fault(self) -> None:
         self.fault = None

@@ -29,6 +29,7 @@ from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, Failur
 from raytx.actors.runtime.steps.ledger import Key, Retention
 from raytx.actors.runtime.steps.work import Work
 from raytx.errors import ErrorCode
+from raytx.retry import OVERDUE
 from raytx.shared_policy import services as rules
 from raytx.wire.direct_steps import Direct, DirectTerms
 from raytx.wire.ids import began_ms_of, fingerprint_of
@@ -200,7 +201,8 @@ class DirectCall:
         is_suspect = entry.crashes > 0
         job = jobs.Begin(entry.ticket, self._terms.identity, mark=core.mark, is_suspect=is_suspect)
         seal = self._seal_of(self._blank)
-        if self.kind is Kind.PREPARE and not is_suspect and not core.problem():
+        may_run = not (is_suspect or self._command.call.is_overdue or core.problem())
+        if self.kind is Kind.PREPARE and may_run:
             job = replace(job, first=self._command, seal=seal)
         core.start(entry, job, partial(self._on_began, core.mark, seal))
 
@@ -293,7 +295,9 @@ class DirectCall:
 
     def _prepare(self, found: Barrier | None) -> None:
         own = self._entry.transaction
-        if found is None:
+        if found is None and self._command.call.is_overdue:
+            self._reply(Status.ERROR, ErrorCode.TIMEOUT, OVERDUE)
+        elif found is None:
             self._run(self._blank)
         elif found.owner == own and found.stage in (Stage.UNDONE, Stage.KEPT):
             # The shard ignores this answer, unless the log has lost the rollback.

@@ -17,7 +17,7 @@ from raytx.actors.runtime.steps.work import Work
 from raytx.shared_policy.services import LOST_RUNS_TO_PAUSE
 from raytx.wire.direct_steps import Direct, DirectTerms
 from raytx.wire.ids import began_ms_of, fingerprint_of, oldest_id
-from raytx.wire.messages import Command, Kind, Status
+from raytx.wire.messages import CallTerms, Command, Kind, Status
 from raytx.wire.reasons import Reason
 from raytx.wire.receipt_names import OrderName
 from unit.actors.runtime.databases.core_rig import DatabaseCoreRig
@@ -178,6 +178,15 @@ def test_a_prepare_that_contradicts_the_database_changes_nothing_and_parks_the_o
     rig = DirectRig().call(PREPARE).serve(row)
     assert (rig.sealed, rig.said) == (None, DOUBT)
     assert rig.core.entries == {}
+
+
+@pytest.mark.parametrize(
+    ("row", "said"), [(None, (Status.ERROR, "E_TIMEOUT")), (barrier(APPLIED), YES)]
+)
+def test_an_overdue_prepare_only_repeats_a_stored_answer(row, said):
+    rig = DirectRig().call(PREPARE, call=CallTerms(is_overdue=True))
+    assert rig.jobs[0].first is None
+    assert (rig.serve(row).said, rig.ran) == (said, [])
 
 
 def test_after_an_operators_retry_a_committed_step_is_answered_from_its_barrier():
