@@ -10,8 +10,9 @@ import pytest
 from manual import ROOT
 from raytx import Abort, Saga, Step
 from raytx.definitions.definition import encode_plain
-from raytx.orchestrator.core.policy import locks, yielding
+from raytx.orchestrator.core.policy import locks, timeouts, yielding
 from raytx.wire.messages import Kind, Status, Tick
+from raytx.wire.reasons import Reason
 from rules_page import kind_and_options, table
 from simulation.held_shop import (
     BROKEN,
@@ -104,6 +105,7 @@ SILENCE = Status.WORKING, {}
 NOT_YET = Status.NOT_YET, {"message": "later"}
 RATE_LIMIT = Status.WORKING, {"code": "E_OVERLOADED"}
 EXCEPTION = Status.ERROR, {"code": "E_SERVICE_ERROR", "message": "KeyError: 'oops'"}
+OUTAGE = Status.ERROR, {"code": "E_SERVICE_ERROR", "reason_code": Reason.PASSING_ERROR}
 
 
 async def lock_and_call(tx):
@@ -144,6 +146,10 @@ CAUSES = {
     "refusal": scripted(lambda tx: take(tx, -1)),
     "abort": scripted(raising(Abort("NO"))),
     "step_timeout": scripted(lambda tx: take(tx, timeout=timedelta(seconds=5)), SILENCE),
+    "step_timeout_in_outage": scripted(lambda tx: take(tx, timeout=timedelta(seconds=5)), OUTAGE),
+    "step_timeout_after_bug": scripted(
+        lambda tx: take(tx, timeout=timedelta(seconds=5)), EXCEPTION
+    ),
     "flow_raises": scripted(raising(KeyError("bug"))),
     "handler_raises": scripted(take, EXCEPTION),
     "silence": scripted(take, SILENCE),
@@ -325,6 +331,7 @@ def test_the_other_times_are_those_of_the_rules():
     shown = {name: float(s) * 1_000 for s, name in re.findall(r"([\d.]+) s<!-- (\w+) -->", page)}
     assert shown == {
         "STALL_MS_MAX": locks.STALL_MS_MAX,
+        "STORED_VOTE_MS_MAX": timeouts.STORED_VOTE_MS_MAX,
         "RUNNING_HOLDER_MS": yielding.RUNNING_HOLDER_MS,
         "SLOW_HOLDER_MS": yielding.SLOW_HOLDER_MS,
     }

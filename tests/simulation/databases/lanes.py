@@ -27,6 +27,7 @@ from raytx.actors.runtime.databases.protocol.tombstones import (
 )
 from raytx.actors.runtime.handlers.invocation import encode_result, read_request
 from raytx.actors.runtime.handlers.operation import Operation, Refused
+from raytx.actors.runtime.handlers.passing_errors import reason_of
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import UNASKED
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
@@ -298,7 +299,8 @@ class SimulatedDatabase:
             return _STALE
         except (RaytxError, ConstraintError) as error:
             db.undo(command.position)
-            return _RAISED if isinstance(error, RaytxError) else _VIOLATED
+            failure = _RAISED if isinstance(error, RaytxError) else _VIOLATED
+            return failure._replace(reason=reason_of(error, ""))
         if isinstance(result, Refused):
             db.undo(command.position)
             return Answer(b"", result.code, result.message)

@@ -117,6 +117,8 @@ CAUSES = {
     "refusal": ([DECLINED_CALL], [], nullcontext),
     "abort": ([PAY, ABORT], [], nullcontext),
     "step_timeout": ([with_timeout(PAY)], [], silence),
+    "step_timeout_in_outage": ([with_timeout(CALL_IN_OUTAGE)], [], outage),
+    "step_timeout_after_bug": ([with_timeout(RAISING_CALL)], [], nullcontext),
     "flow_raises": ([PAY, BUG], [], nullcontext),
     "handler_raises": ([RAISING_CALL], [], nullcontext),
     "silence": ([PAY], [], silence),

@@ -6,6 +6,7 @@ from rules_page import kind_and_options, table
 from simulation.box_office import (
     ABORT,
     BUG,
+    CALL_IN_OUTAGE,
     CHECK_CARD,
     DECLINED_CALL,
     INSERT,
@@ -29,6 +30,8 @@ CAUSES = {
     "refusal": ([DECLINED_CALL], [], ""),
     "abort": ([ABORT], [], ""),
     "step_timeout": ([with_timeout(SHIP)], [], "never"),
+    "step_timeout_in_outage": ([with_timeout(CALL_IN_OUTAGE)], [], ""),
+    "step_timeout_after_bug": ([with_timeout(RAISING_CALL)], [], ""),
     "flow_raises": ([BUG], [], ""),
     "handler_raises": ([RAISING_CALL], [], ""),
     "silence": ([SHIP], [], "never"),
