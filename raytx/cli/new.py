@@ -156,7 +156,9 @@ def _files(package: str, source: str, *, postgres: bool) -> dict[Path, str]:
     values = {
         "package": package,
         "raytx": _requirement("dev,postgres" if postgres else "dev", source),
-        "schema": 'schema = "schema"\ntest_ordinary_role = true\n' if postgres else "",
+        "test_settings": (
+            'schema = "schema"\ntest_ordinary_role = true\n' if postgres else 'test_now = "today"\n'
+        ),
         "data": "PostgreSQL databases, which `schema/` fills" if postgres else "raytx",
     }
     files = {}

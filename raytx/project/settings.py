@@ -51,6 +51,7 @@ class Project:
         env_file: the file of variables, if the project names one.
         django_settings: the settings module with which raytx sets Django up.
         test_now: when the simulated clock begins, in `raytx test` and in scenarios with a schema.
+            On real databases, the default is the present time.
         test_ordinary_role: whether the handlers of each `DatabaseService` run there under a role
             that owns the tables, but is no superuser.
     """

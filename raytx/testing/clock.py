@@ -1,9 +1,13 @@
-"""The date on which the simulated clock begins."""
+"""The time at which the simulated clock begins.
+
+Runs in memory begin on a fixed date, so that a seed always gives the same run. Runs on real
+databases begin at the present time, because their SQL sees the server's clock.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Final
 
 # 14 November 2023
@@ -14,6 +18,11 @@ _first_ms = ContextVar("first_ms", default=DEFAULT_MS)
 def first_ms() -> int:
     """Return the time at which the app's opening begins, in Unix ms."""
     return _first_ms.get()
+
+
+def present() -> datetime:
+    """Return the real time in whole seconds, which a replay can name exactly."""
+    return datetime.now(UTC).replace(microsecond=0)
 
 
 @contextmanager

@@ -1,13 +1,15 @@
 """A scratch database has the roles of a real one, and nothing leaks from one run into the next."""
 
+import re
 import subprocess
 import sys
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from databases.errands import Errand, errands_app
 from polling import until
+from raytx import App
 from raytx.storage.postgres.url import find_url
 from raytx.testing import Project, given, load_project
 from raytx.testing.databases.app_database import AppDatabase, app_database
@@ -266,6 +268,36 @@ def test_a_schema_may_create_a_role_that_it_has_created_before(server, tmp_path)
 def test_a_scenario_begins_at_the_project_s_date(server, tmp_path):
     run = runner(tmp_path, server.url, "", test_now=datetime(2031, 5, 6, tzinfo=UTC))
     assert run("SELECT left('$now', 10)").value() == ["2031-05-06"]
+
+
+def test_a_scenario_begins_at_the_time_of_its_run(server, tmp_path, monkeypatch):
+    run = runner(tmp_path, server.url, "")
+    before = datetime.now(UTC).replace(microsecond=0)
+    began = datetime.fromisoformat(*run("SELECT '$now'").value())
+    assert before <= began <= datetime.now(UTC) + timedelta(seconds=1)
+    monkeypatch.setattr("raytx.testing.simulation.scenario.present", lambda: before + timedelta(1))
+    assert datetime.fromisoformat(*run("SELECT '$now'").value()) >= before + timedelta(1)
+
+
+@pytest.mark.parametrize("test_now", [None, datetime(2031, 5, 6, tzinfo=UTC)])
+def test_a_failure_names_the_time_that_repeats_it_with_its_opening(server, tmp_path, test_now):
+    def failure(test_now=None, now=None):
+        project = Project(schema=tmp_path / "schema.sql", test_now=test_now)
+        begun = given(app, schema=project, postgres=server.url, now=now)
+        ended = begun.submitted(
+            "errand", Errand(steps=[("run", "SELECT at || '$now' FROM a")])
+        ).run()
+        with pytest.raises(AssertionError) as raised:
+            ended.expect("", "ABORTED")
+        return ended.value(), str(raised.value)
+
+    (tmp_path / "schema.sql").write_text("CREATE TABLE a (at text)")
+    opening = [("errand", Errand(steps=[("run", "INSERT INTO a VALUES ('$now')")]))]
+    app = App(flows=APP.flows, opening=opening)
+    value, message = failure(test_now)
+    kept().close()
+    (start,) = re.findall(r'\nreplay: .*now=datetime.fromisoformat\("(.+)"\)\)$', message)
+    assert failure(now=datetime.fromisoformat(start)) == (value, message)
 
 
 def test_a_scenario_takes_an_import_path():

@@ -1,5 +1,6 @@
 """The verdict of `raytx test` on SQL: it fails what cannot work, and blames nothing else."""
 
+import re
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -7,6 +8,7 @@ from psycopg import Connection
 
 from databases.errands import Courier, Depot, Errand, errands_app, report_of
 from raytx import App, Flow, Tx
+from raytx.project.settings import parse_now
 from raytx.testing.simulation.databases import rival_examples
 from raytx.testing.simulation.sweeps import crash_sweep, crowd_runs, faultless_runs, last_ones
 
@@ -14,7 +16,7 @@ SCHEMA = """
 CREATE TABLE stock (sku int PRIMARY KEY, count int NOT NULL CHECK (count > -99), version int);
 INSERT INTO stock SELECT sku, CASE sku WHEN 0 THEN 5 ELSE 99 END, 0 FROM generate_series(0, 5) sku;
 CREATE TABLE orders (id int PRIMARY KEY, sku int REFERENCES stock, state text, day date
-    CHECK (day > '2030-01-01'));"""
+    CHECK (day > '2130-01-01'));"""
 TAKE = "UPDATE stock SET count = count - 1 WHERE sku = 1"
 NO_COUNT = "INSERT INTO stock (sku) VALUES (9)"
 REFUSE_IF_NONE = "SELECT 'NO' WHERE NOT EXISTS (TABLE c)"
@@ -102,10 +104,25 @@ def test_the_date_can_be_set_and_is_replayed(tested):
 
     steps = [("run", "INSERT INTO orders VALUES (1, 1, '', '$now') ON CONFLICT DO NOTHING")]
     app = errands_app(buy=steps, invariants=[is_empty])
-    assert "--now today" in tested(app)["all_notes"]
-    told = tested(app, now=datetime(2031, 5, 6, tzinfo=UTC), parts=("contract", "sweep"))
+    assert "give it with --now" in tested(app)["all_notes"]
+    told = tested(app, now=datetime(2131, 5, 6, tzinfo=UTC), parts=("contract", "sweep"))
     assert told["warnings"] == []
-    assert " --now 2031-05-06 " in told["violations"][0].splitlines()[-1]
+    assert " --now 2131-05-06 " in told["violations"][0].splitlines()[-1]
+
+
+def test_the_clock_begins_at_the_present_time_and_a_failure_is_replayed_with_it(tested):
+    def is_empty(ended):
+        rows = ended.database("depot").execute("SELECT state FROM orders ORDER BY id").fetchall()
+        assert not rows, rows
+
+    steps = [("run", "INSERT INTO orders VALUES (1, 1, '$now') ON CONFLICT DO NOTHING")]
+    app = errands_app(buy=steps, invariants=[is_empty])
+    before = datetime.now(UTC).replace(microsecond=0)
+    (violation,) = tested(app, **SWEEP)["violations"]
+    (start,) = re.findall(r"--now (\S+)", violation)
+    assert before <= parse_now(start) <= datetime.now(UTC)
+    assert f"beginning at {start}" in violation
+    assert tested(app, now=parse_now(start), **SWEEP)["violations"] == [violation]
 
 
 def test_a_deferred_trigger_is_no_escaped_write(tested):
