@@ -12,7 +12,7 @@ from raytx.orchestrator.core.policy.verdicts import ParkOrder
 from raytx.shared_policy.failure_codes import OUTAGES
 from raytx.shared_policy.standing import WOKEN_OR_STARTED, Standing
 from raytx.wire.reasons import Reason
-from raytx.wire.records import WHOLE_TRANSACTION, StoredTransaction
+from raytx.wire.records import WHOLE_TRANSACTION, Parked, Staged, StoredTransaction
 
 # How long a service may need to repeat a stored vote, because it may be restarting too.
 STORED_VOTE_MS_MAX: Final = 10_000
@@ -30,13 +30,9 @@ def outlast_restart(stored: StoredTransaction) -> bool:
     if stored.decided is not None or stages[-1].wait is not None or stored.served is not None:
         return False
     calls = next((stage for stage in reversed(stages) if stage.steps), None)
-    parked = next((one for one in stored.parked if one.step == WHOLE_TRANSACTION), None)
-    # The record of a parking stays while the flow goes on to further calls.
-    if calls is None or parked is None or parked.at_ms < calls.at_ms:
-        return calls is not None
-    # A flow that a later step has parked has had the answers to these calls.
-    is_blamed = any(step.name == parked.failed_step for step in calls.steps)
-    return is_blamed and parked.reason_code == Reason.PASSING_ERROR
+    if calls is None:
+        return False
+    return not any(_renews(parked, calls) for parked in stored.parked)
 
 
 def outlasts_failure(code: str) -> bool:
@@ -53,3 +49,12 @@ def may_outwait_breaker(standing: Standing, code: str, *, has_timeout: bool) -> 
     """Without a fallback, only a caller gains from a failure before the step's time is up."""
     may_wait = standing.is_among(WOKEN_OR_STARTED) and not standing.is_protected
     return code == ErrorCode.UNAVAILABLE and has_timeout and may_wait
+
+
+def _renews(parked: Parked, calls: Staged) -> bool:
+    # The record of a parking stays while the flow goes on to further calls.
+    if parked.step != WHOLE_TRANSACTION or parked.at_ms < calls.at_ms:
+        return False
+    # A flow that a later step has parked has had the answers to these calls.
+    is_blamed = any(step.name == parked.failed_step for step in calls.steps)
+    return not is_blamed or parked.reason_code != Reason.PASSING_ERROR
