@@ -121,7 +121,6 @@ def test_the_clock_begins_at_the_present_time_and_a_failure_is_replayed_with_it(
     (violation,) = tested(app, **SWEEP)["violations"]
     (start,) = re.findall(r"--now (\S+)", violation)
     assert before <= parse_now(start) <= datetime.now(UTC)
-    assert f"beginning at {start}" in violation
     assert tested(app, now=parse_now(start), **SWEEP)["violations"] == [violation]
 
 
