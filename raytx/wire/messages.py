@@ -649,6 +649,8 @@ class ActKind(IntEnum):
     RESUME_SALES = 13
     # Recorded on a batch, because a child that has not started has no transaction.
     CANCEL_CHILDREN = 14
+    # Recorded on each descendant that could still start `Act.flow`; see `cancelled_series`.
+    CANCEL_SERIES = 15
 
 
 class ActRequest(Wire, frozen=True):

@@ -31,7 +31,7 @@ from raytx.wire.direct_steps import NOT_DIRECT
 from raytx.wire.messages import ActKind, FlowWait, Parent, Redrive, SubflowCall, Tick, Wire
 from raytx.wire.reasons import Reason
 from raytx.wire.replacements import Replacement, plain_name
-from raytx.wire.step_names import RESUME, NamedStep, StepKind
+from raytx.wire.step_names import END_OF_SERIES, RESUME, NamedStep, StepKind
 
 RECORD_SCHEMA = 1
 # Each wake gives a flow a new deadline, this long after `Woken.at_ms`.
@@ -138,6 +138,8 @@ class Begun(Wire, frozen=True, tag="begun"):
     # Whether answers and events advance a flow's `Tx.now`; from data format 32 on. Otherwise only
     # its wakes set that time.
     advances_now: bool = False
+    # The flows whose series an ancestor's cancel has ended. The log sets this, from format 32 on.
+    cancelled_series: tuple[str, ...] = ()
 
     @property
     def identity(self) -> str:
@@ -818,6 +820,15 @@ class StoredTransaction(Wire, frozen=True):
     may_lack_event: bool = False
     # Set in the log's replies to how early a lost run may have passed all waits so far, or 0.
     lost_run_ms: int = 0
+    # The flows of the CANCEL_SERIES actions on an open transaction.
+    series_marks: tuple[str, ...] = ()
+
+    @property
+    def cancelled_series(self) -> tuple[str, ...]:
+        """The flows that neither this open transaction nor its descendants may start."""
+        has_event = self.flow is not None and self.flow.event(END_OF_SERIES, "") is not None
+        own = (self.begun.flow,) if has_event else ()
+        return (*self.begun.cancelled_series, *self.series_marks, *own)
 
     @property
     def direct_steps(self) -> list[LoggedStep]:
@@ -864,6 +875,8 @@ _ENCODER = msgspec.msgpack.Encoder()
 
 def with_act(stored: StoredTransaction, act: Act) -> StoredTransaction:
     """Apply an operator's action. A plain retry keeps an earlier finding about the same loss."""
+    if act.kind is ActKind.CANCEL_SERIES:
+        return replace(stored, series_marks=(*stored.series_marks, act.flow))
     # A statement about one step's forgotten key is no answer about a loss.
     if act.kind is not ActKind.RETRY or act.step:
         return stored
