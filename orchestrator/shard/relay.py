@@ -170,11 +170,9 @@ def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedR
         own_identity = command.identity or parent.transaction
         # The key of `then` may contain the id of the batch's parent, which a restore changes.
         named = msgspec.structs.replace(step, key="") if step.ends_batch else step
-        is_cancelled = step.flow == command.cancelled_series
         parent = msgspec.structs.replace(
             parent,
             identity=child_identity(parent.transaction, own_identity, named),
-            is_cancelled=is_cancelled,
             parent_identity=own_identity if step.is_batch else "",
         )
         if sender is not None:
@@ -186,7 +184,7 @@ def _request_of(number: int, command: Command, sender: Begun | None) -> RelayedR
             step.input,
             duration_ms=0,
             origin=parent,
-            start_ms=0 if is_cancelled else step.at_ms,
+            start_ms=step.at_ms,
         )
     return SignalRequest(
         number,

@@ -19,7 +19,14 @@ from rich.text import Text
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.deployed import deployed_names, existing, open_log
 from raytx.admin.number_text import plural
-from raytx.admin.operator import TIMEOUT_S, ActionResult, Operator, Selection, with_defaults
+from raytx.admin.operator import (
+    TIMEOUT_S,
+    ActionResult,
+    Operator,
+    Selection,
+    series_selection,
+    with_defaults,
+)
 from raytx.admin.statements import is_meant
 from raytx.cli.options import (
     DATA_DEFAULT,
@@ -140,7 +147,7 @@ def cancel(
     yes: Yes = False,
     reason: Reason = "",
     series: Annotated[
-        bool, typer.Option("--series", help="After a commit, cancel the flow's successor instead.")
+        bool, typer.Option("--series", help="Let no descendant run the same flow again.")
     ] = False,
     not_served: Annotated[
         bool, typer.Option("--not-served", help="The provider lacks the awaited perform_ step.")
@@ -392,7 +399,11 @@ def _act_on(
                 note_unknown_code(place_at(acting.data), selection)
             if name == "cancel":
                 _note_omitted_sleepers(operator, selection)
-            if not (dry_run or yes):
+            if options.get("series") and not (dry_run or yes):
+                # A dry run would list only the ends, and a cancel of those would miss branches.
+                firsts = operator.select(series_selection(selection))
+                selection = confirmed(name, [one.result(ActionStatus.DRY_RUN) for one in firsts])
+            elif not (dry_run or yes):
                 found = act(selection, dry_run=True)
                 if name == "retry":
                     act = partial(act, looked_up=is_meant(selection))

@@ -445,6 +445,7 @@ class OpenTransaction(msgspec.Struct, eq=False):
     agrees with it. `recoveries` counts consecutive takeovers without a new record, and
     `taken_sequence` is the log's last record at the latest takeover. `stages` and `has_slept`
     describe a flow, and `sent` names its starts and signals that have taken effect.
+    `cancelled_series` is that of the `StoredTransaction`, or None until the log has read it.
     """
 
     partition: int
@@ -457,12 +458,14 @@ class OpenTransaction(msgspec.Struct, eq=False):
     stages: int = 0
     has_slept: bool = False
     sent: set[str] | None = None
+    cancelled_series: tuple[str, ...] | None = None
 
     @classmethod
     def of(cls, stored: StoredTransaction, last_sequence: int) -> OpenTransaction:
         found = cls(partition_of(stored.begun.transaction), last_sequence)
         found.decided = stored.decided
         found.recoveries = stored.recoveries
+        found.cancelled_series = stored.cancelled_series
         found.parked = {parked.step: parked for parked in stored.parked}
         found.resolved = {resolution.step: resolution for resolution in stored.resolved} or None
         if stored.flow is not None:

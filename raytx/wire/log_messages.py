@@ -76,7 +76,7 @@ class AppendResult(Wire, frozen=True):
     redriven_as: str = ""
     # Why a redrive was refused.
     obstacle: str = ""
-    # The record of a subflow's child, as the log has completed it.
+    # The record of a subflow's child or of a cancelled start, as the log has completed it.
     begun: Begun | None = None
     spent: SpentKey | None = None
 
@@ -367,6 +367,29 @@ class Undone(msgspec.Struct, frozen=True, array_like=True):
     cause: int = SkipCause.UNKNOWN
     # For skipped ticks, the transaction of the last tick that had started.
     previous: str = ""
+
+
+class SeriesCancel(Wire, frozen=True):
+    """A request to keep transactions and their descendants from starting `act.flow`."""
+
+    act: Act
+    transactions: list[str]
+    is_dry_run: bool = False
+
+
+class SeriesPart(Wire, frozen=True):
+    """The ids that the log has found for a `SeriesCancel`; see `cancelled_series`."""
+
+    visited: list[str] = []  # noqa: RUF012
+    # The descendants that need a further request.
+    unvisited: list[str] = []  # noqa: RUF012
+    # The visited transactions of the series' own flow, except attempts that have been redriven.
+    committed: list[str] = []  # noqa: RUF012
+    uncommitted: list[str] = []  # noqa: RUF012
+    # The visited transactions of any flow that have not ended.
+    open: list[str] = []  # noqa: RUF012
+    # The flows of the children that could not be followed, because they have expired.
+    expired_flows: list[str] = []  # noqa: RUF012
 
 
 class LostOrdersRequest(Wire, frozen=True):

@@ -269,8 +269,6 @@ class Command(Wire, frozen=True):
     direct: DirectTerms | None = None
     # Set for the prepare of a subflow.
     child_terms: ChildTerms | None = None
-    # For a start, the flow whose series has been cancelled; see `Parent.is_cancelled`.
-    cancelled_series: str = ""
 
     @property
     def step_kind(self) -> StepKind:
@@ -503,7 +501,7 @@ class Parent(Wire, frozen=True, tag="parent"):
     traceparent: str = ""
     # The identity of the started transaction; empty before data format 14.
     identity: str = ""
-    # Whether the parent's series has been cancelled, so that the new transaction aborts at once.
+    # Set by the log if the new transaction's series has been cancelled, so that it aborts at once.
     is_cancelled: bool = False
     # For a batch, the identity of its parent, from which those of its children are derived.
     parent_identity: str = ""

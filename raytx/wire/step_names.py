@@ -21,8 +21,8 @@ SEAL: Final = "(seal)"
 HOLD: Final = "(held)"
 RECEIPT: Final = "(receipt)"
 FENCE_OFF: Final = "(fence)"
-# The event by which a cancel reaches the successors of a flow that cannot be cancelled itself. No
-# event of an app can have this name.
+# Up to data format 31, this event marked a protected flow whose series was cancelled. No event of
+# an app can have this name.
 END_OF_SERIES: Final = "(cancel series)"
 
 

@@ -17,6 +17,8 @@ ARGUMENTS = {
     "raytx.testing:check_app": "strict",
     "raytx.testing:check_service": "strict",
 }
+# The methods that have been dropped, by class.
+METHODS = {"raytx:Client": "cancel_successors"}
 # The options that have been dropped or replaced, by command.
 OPTIONS = {"raytx load": {"--flow"}, "raytx reconcile": {"--refunded", "--charged"}}
 COMMAND_LINES = {
@@ -39,7 +41,11 @@ def _with_level(source: str, service: str) -> str:
 
 
 def upgraded_names(names: dict[str, Any]) -> dict[str, Any]:
-    return names | {path: _without(names[path], name) for path, name in ARGUMENTS.items()}
+    upgraded = names | {path: _without(names[path], name) for path, name in ARGUMENTS.items()}
+    for path, method in METHODS.items():
+        members = {name: one for name, one in names[path]["members"].items() if name != method}
+        upgraded[path] = names[path] | {"members": members}
+    return upgraded
 
 
 def _without(callable_: dict[str, Any], parameter: str) -> dict[str, Any]:

@@ -95,8 +95,6 @@ def _for_handler(command: Command, txn: Transaction, progress: StepProgress) -> 
     step = progress.step
     if command.kind is Kind.ROLLBACK and txn.decided:
         command = replace(command, reason=txn.decided.reason)
-    if progress.step_kind is StepKind.SEND and txn.driver.ends_series(txn):
-        command = replace(command, cancelled_series=txn.begun.flow)
     if txn.has_direct_steps and isinstance(step, StagedStep) and step.direct:
         command = replace(
             command,

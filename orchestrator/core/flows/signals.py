@@ -37,9 +37,8 @@ from raytx.values.codec import codec_of
 from raytx.values.notes import same_content, without_notes
 from raytx.wire.ids import partition_of
 from raytx.wire.log_messages import AppendResult, AppendStatus
-from raytx.wire.messages import NO_FIELDS, SignalRequest
+from raytx.wire.messages import SignalRequest
 from raytx.wire.records import Begun, Decided, Decision, Signalled, StoredTransaction
-from raytx.wire.step_names import END_OF_SERIES
 
 # After an event has been held this long, the shard asks the sender to resend it. This avoids
 # holding events for senders that have disconnected.
@@ -169,8 +168,6 @@ class Signals:
         records = stored.flow
         if records is None or not begun.is_flow:
             raise _not_a_flow(begun)
-        if request.event == END_OF_SERIES:
-            return NO_FIELDS
         if problem := check_item(request.item):
             raise invalid_input(problem, "item")
         if len(request.body) > EVENT_BYTES_MAX:

@@ -151,15 +151,6 @@ def test_a_protected_child_outlasts_the_cancel_of_its_batch_until_it_is_resolved
     assert library.outcome("all").value == [1, {"E_CANCELLED": 1}]
 
 
-def test_the_cancel_of_a_series_refuses_to_pass_through_a_batch(library):
-    library.submit("first", "batch", inner=[job_of("wait")], then="run")
-    library.asleep("child/0")
-    problem = "its series continues as the `then` of the batch 'all'"
-    with pytest.raises(DefiniteError, match=problem):
-        library.client.cancel(key="first", series=True).outcome(WAIT_S)
-    assert f"refused E_INVALID_INPUT {problem}" in library.run("raytx cancel first --series")
-
-
 def test_a_series_can_be_cancelled_after_its_batch_was_erased(library):
     library.submit("first", "batch", "successor", inner=[job_of("wait")])
     library.asleep("child/0", "next")

@@ -33,15 +33,16 @@ def test_a_late_cancel_ends_the_series_and_spares_other_flows(host, tmp_path, by
     until(lambda: open_keys(host), ["receipt-0", "receipt-1"])
 
 
-def test_a_cancel_waits_for_a_successor_that_has_not_begun(host):
+def test_a_cancel_reaches_a_successor_that_has_not_begun(host):
     host.submit("renew", {}, key="month-0").waiting().answer(WAIT_S)
     Operator(host).pause(flow="renew", who="ann", reason="stocktaking")
     renew(host, 0)
-    cancel = host.cancel(key="month-0", series=True)
-    (result,) = Operator(host, timeout_s=0.2).cancel(["month-0"], who="ann", series=True)
-    assert (result.done, cancel.done()) == ("unknown", False)
+    assert host.cancel(key="month-0", series=True).outcome(WAIT_S).committed
+    (result,) = Operator(host).cancel(["month-0"], who="ann", series=True)
+    assert result.done == "done"
     Operator(host).resume(flow="renew", who="ann")
-    assert cancel.outcome(WAIT_S).code == "E_CANCELLED"
+    until(lambda: host.transactions(TransactionQuery(key="month-1")).answer())
+    assert host.lookup(key="month-1").outcome(WAIT_S).code == "E_CANCELLED"
     until(lambda: open_keys(host), ["receipt-0"])
 
 
