@@ -14,6 +14,7 @@ from raytx.application.cron import MINUTE_MS, tick_text
 from raytx.application.schedule import Schedule
 from raytx.definitions.definition import Definition
 from raytx.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.shard.open_runs import OpenRuns
 from raytx.orchestrator.shard.relay import Relay, is_temporary
 from raytx.orchestrator.transaction_log.undone_work import DAY_MS
 from raytx.rpc.transport import RemoteLog, call_until_answered
@@ -23,6 +24,7 @@ from raytx.wire.identities import tick_identity
 from raytx.wire.ids import began_ms_of
 from raytx.wire.log_messages import ScheduleMove, ScheduleState, SkipCause
 from raytx.wire.messages import OutcomeStatus, SubmitRequest, Tick
+from raytx.wire.records import Begun
 from raytx.wire.statuses import RunningSchedule
 
 # More missed ticks than this hold the schedule, because the clock may be wrong.
@@ -33,6 +35,8 @@ LATE_DAYS_MAX = 27
 LATE_MS = 60_000
 # How often the wall clock is read, since it may be adjusted, and how often a tick is retried.
 CHECK_S = 1.0
+# The longest pause between two looks at an open run, whose parts must be stored before any expires.
+WATCH_S_MAX = 30.0
 # A failing `input` function may be slow and blocks the shard, so it is retried less and less often.
 INPUT_RETRY_S_MIN = 30.0
 
@@ -44,7 +48,7 @@ class Scheduler:
         next_ms: the time of the next tick to start, which may be in the past; 0 if unknown.
         code: why that tick cannot start, or "" if nothing is wrong.
         message: an explanation of `code`.
-        behind: the open transaction of the previous tick, if the next tick is queued behind it.
+        behind: the transaction of the previous tick, if the next tick is queued behind it.
     """
 
     def __init__(
@@ -73,6 +77,8 @@ class Scheduler:
         self._failed_ms = 0
         self._input_retry_at_s = 0.0
         self._input_pause_s = 0.0
+        self._runs = OpenRuns(log)
+        self._watch_new_run()
 
     def report(self) -> RunningSchedule:
         """Return the schedule's entry in the shard's status."""
@@ -83,10 +89,13 @@ class Scheduler:
             code=self.code,
             message=redact(self.message),
             behind=self.behind,
+            kept_open_by=self._awaited.transaction if self._awaited else "",
+            kept_open_by_key=redact(self._awaited.key) if self._awaited else "",
         )
 
     async def run(self) -> None:
         while state := await self._move():
+            await self._watch()
             if self._is_ahead(state):
                 await self._return_to_present(state)
                 continue
@@ -100,8 +109,9 @@ class Scheduler:
                 await asyncio.sleep(CHECK_S)
 
     async def _wait_for_tick(self, state: ScheduleState) -> None:
-        while (left_ms := self.next_ms - self._wall_ms()) > 0 and not self._is_ahead(state):  # noqa: ASYNC110 - the clock may be set
+        while (left_ms := self.next_ms - self._wall_ms()) > 0 and not self._is_ahead(state):
             await asyncio.sleep(min(left_ms / 1_000, CHECK_S))
+            await self._watch()
 
     def _is_ahead(self, state: ScheduleState) -> bool:
         """Whether the log counts a tick as done that is still in the future."""
@@ -175,14 +185,46 @@ class Scheduler:
             cause = SkipCause.OVERLAP if self._schedule.overlap == "skip" else SkipCause.QUEUED
         await self._move(through_ms, cause=cause)
 
+    def _watch_new_run(self) -> None:
+        # Whether the last tick's run may be open, and the other transaction that keeps it open.
+        self._is_watching = self._schedule.overlap != "allow"
+        self._awaited: Begun | None = None
+        # When to look at that run again, by the event loop's clock.
+        self._watch_at_s = 0.0
+        self._watch_pause_s = CHECK_S
+
+    async def _watch(self) -> None:
+        """Keep the stored parts of an open run up to date, and find out which one to report."""
+        now_s = asyncio.get_running_loop().time()
+        if not self._is_watching or now_s < self._watch_at_s:
+            return
+        self._watch_at_s = now_s + self._watch_pause_s
+        self._watch_pause_s = min(2 * self._watch_pause_s, WATCH_S_MAX)
+        run, parts = await self._open_run()
+        before = self._awaited.transaction if self._awaited else ""
+        found = await self._runs.awaited(parts, before) if parts not in ((), (run,)) else None
+        self._awaited = found.begun if found else None
+        self._is_watching = bool(parts)
+
     async def _overlapping(self) -> str:
-        """Return the last tick's transaction if it is open and ticks must not overlap, else ""."""
-        state = None if self._schedule.overlap == "allow" else await self._move()
-        if state is None or not state.transaction:
+        """Return the last tick's transaction if its run is open and must not overlap, else ""."""
+        if self._schedule.overlap == "allow":
             return ""
-        found = await call_until_answered(lambda: self._log.load_unless_asleep([state.transaction]))
-        is_open = any(isinstance(stored, str) or not stored.ended_ms for stored in found)
-        return state.transaction if is_open else ""
+        run, parts = await self._open_run()
+        return run if parts else ""
+
+    async def _open_run(self) -> tuple[str, tuple[str, ...]]:
+        """Return the last tick's transaction and the open parts of its run, and store those."""
+        state = await self._move()
+        if state is None or not state.transaction:
+            return "", ()
+        run = state.transaction
+        known = (run,) if state.open_parts is None else state.open_parts
+        parts = await self._runs.open_parts(run, known)
+        if parts != known:
+            move = ScheduleMove(state.name, parts_of=run, open_parts=parts)
+            await call_until_answered(lambda: self._log.move_schedule(move))
+        return run, parts
 
     def _was_missed(self, tick_ms: int, previous: str) -> bool:
         """Whether an outage or a pause has delayed a tick, rather than an earlier transaction."""
@@ -212,6 +254,7 @@ class Scheduler:
         if answer.status is OutcomeStatus.ACCEPTED:
             # The log has not moved the schedule if the tick has joined an existing transaction.
             await self._move(tick_ms, answer.transaction)
+            self._watch_new_run()
             self._note("", "")
             return True
         if answer.code == ErrorCode.KEY_SPENT:

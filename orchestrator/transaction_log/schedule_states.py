@@ -79,8 +79,14 @@ class ScheduleStates:
             return
         if move.transaction and move.through_ms > state.through_ms:
             state = replace(
-                state, tick_ms=move.through_ms, transaction=move.transaction, outcome=""
+                state,
+                tick_ms=move.through_ms,
+                transaction=move.transaction,
+                outcome="",
+                open_parts=None,
             )
+        if move.parts_of and move.parts_of == state.transaction:
+            state = replace(state, open_parts=move.open_parts)
         state = replace(
             state,
             through_ms=max(state.through_ms, move.through_ms),

@@ -40,8 +40,9 @@ class Schedule:
         zone: an IANA time zone, such as "Europe/London".
         missed: what to do with ticks that were missed during an outage or a pause: start "all" of
             them (oldest first), only the "last", or "none".
-        overlap: what to do with a tick while the previous tick's transaction is open: "allow" it to
-            start, "skip" it, or "queue" it until that transaction has ended.
+        overlap: what to do with a tick while the previous tick is open: "allow" it to start, "skip"
+            it, or "queue" it until the previous one has ended. A tick is open until its transaction
+            and its batches have ended, including each batch's `then`.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION, naming the schedule and the argument.

@@ -250,6 +250,8 @@ class ScheduleState(Wire, frozen=True):
     outcome: str = ""
     # An operator has confirmed that the ticks up to this time are really due.
     confirmed_ms: int = 0
+    # What last kept that tick open for `overlap` (see `open_runs`); None until that is known.
+    open_parts: tuple[str, ...] | None = None
 
 
 class SkipCause(IntEnum):
@@ -279,6 +281,9 @@ class ScheduleMove(Wire, frozen=True):
     # Whether a schedule that is ahead of the log's clock first returns to the present.
     rewinds: bool = False
     cause: SkipCause = SkipCause.UNKNOWN
+    # The new `ScheduleState.open_parts`, which apply only if the last tick has this transaction.
+    parts_of: str = ""
+    open_parts: tuple[str, ...] = ()
 
 
 class Decider(NamedTuple):

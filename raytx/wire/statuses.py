@@ -83,6 +83,8 @@ class RunningSchedule(msgspec.Struct, frozen=True):
     code: str = ""
     message: str = ""
     behind: str = ""
+    kept_open_by: str = ""
+    kept_open_by_key: str = ""
 
 
 class LoggedSchedule(ScheduleState, frozen=True, array_like=False):

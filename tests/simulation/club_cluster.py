@@ -5,11 +5,14 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+import msgspec
+
 from raytx.testing.simulation.schedule import settle
 from raytx.testing.simulation.simulator import run_opening
 from raytx.testing.simulation.sweeps.scripted_cluster import EVERY_ROLE, ScriptedCluster
 from raytx.wire.messages import ActKind
 from raytx.wire.records import Act, Begun, StoredTransaction
+from raytx.wire.statuses import ActorStatus
 
 
 def in_ms(when: datetime | timedelta) -> int:
@@ -61,6 +64,15 @@ class Driven(ScriptedCluster):
 
     def check(self) -> None:
         settle(self)
+
+
+def status_of(cluster, role: str = "log") -> ActorStatus:
+    loop = cluster.client.loop
+    tasks = []
+    status = cluster.roles[role].actor.status()
+    cluster.run_as(cluster.client, loop.run, lambda: tasks.append(loop.create_task(status)))
+    cluster.run_for(10)
+    return msgspec.msgpack.decode(tasks[0].result(), type=ActorStatus)
 
 
 @contextmanager

@@ -356,12 +356,14 @@ def schedules(observed: Observed) -> Iterator[Advice]:
                 remedy.format(name=report.name, tick=report.next_tick),
             )
         elif report.behind and observed.now_ms - report.next_ms > LATE_MS:
+            key = report.kept_open_by_key
+            state = f"is kept open by {key!r}" if report.kept_open_by else "is still open"
             yield warning(
                 f"the ticks of schedule {report.name} since {iso(report.next_ms)} are queued "
-                f"behind the previous tick, {report.behind}, which is still open",
-                f"`raytx show {report.behind}` says what it is waiting for. The schedule's "
-                f"`overlap` "
-                "policy starts the next tick when that transaction has ended",
+                f"behind the previous tick, {report.behind}, which {state}",
+                f"`raytx show {report.kept_open_by or report.behind}` says what it is waiting for. "
+                "The schedule's `overlap` policy starts the next tick when the previous one has "
+                "ended, with its batches",
                 report.next_ms,
             )
 

@@ -25,8 +25,11 @@ class ScheduleReport(NamedTuple):
     # Why the next tick cannot start; empty if nothing is wrong.
     code: str
     message: str
-    # The open transaction of the previous tick, if the next tick is due and waits for it.
+    # The transaction of the previous tick, if the next tick is due and waits for it.
     behind: str = ""
+    # The id and key of a transaction, such as a batch's child, that keeps the last tick open.
+    kept_open_by: str = ""
+    kept_open_by_key: str = ""
 
     @property
     def next_tick(self) -> str:
@@ -39,6 +42,8 @@ class ScheduleReport(NamedTuple):
         last = (
             f"{iso(self.last_ms)} {self.outcome} ({self.transaction})" if self.outcome else "none"
         )
+        if self.kept_open_by:
+            last += f", kept open by {self.kept_open_by_key!r} ({self.kept_open_by})"
         note = "; a day must match both day fields" if needs_both_days(self.rule) else ""
         return f"schedule {self.name} ({self.rule}{note}): {following}, last tick {last}"
 
@@ -88,4 +93,6 @@ def _report(state: LoggedSchedule, running: RunningSchedule) -> ScheduleReport:
         code=running.code,
         message=running.message,
         behind=running.behind,
+        kept_open_by=running.kept_open_by,
+        kept_open_by_key=running.kept_open_by_key,
     )

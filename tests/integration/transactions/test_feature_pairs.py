@@ -62,8 +62,10 @@ def test_a_delayed_flow_waits_for_its_turn_and_then_starts_its_batch() -> None:
     assert scenario.submitted(run, job, at=NOW + DAY).run().value("all") == (2, {})
 
 
-def test_a_scheduled_run_does_not_last_as_long_as_its_batch() -> None:
+@pytest.mark.parametrize(("overlap", "days"), [("allow", [1, 2]), ("skip", [1]), ("queue", [1])])
+def test_a_scheduled_run_lasts_as_long_as_its_batch(overlap, days) -> None:
     job = job_of("batch", inner=[job_of("sleep")])
-    nightly = Schedule("nightly", run, cron="0 2 * * *", input=lambda _: job, overlap="skip")
+    nightly = Schedule("nightly", run, cron="0 2 * * *", input=lambda _: job, overlap=overlap)
     scenario = given(App(flows=[run, report], schedules=[nightly]), now=NOW)
-    assert "nightly/2030-01-02T02:00:00Z" in scenario.lasting(2 * DAY).run().started
+    runs = [key for key in scenario.lasting(2 * DAY).run().started if key.startswith("nightly/")]
+    assert runs == [f"nightly/2030-01-0{day}T02:00:00Z" for day in days]

@@ -2,16 +2,14 @@
 
 from datetime import timedelta
 
-import msgspec
 import pytest
 
 from raytx import Abort, App, Event, Flow, Tx
 from raytx.admin.health import observation, order_rules
 from raytx.admin.health.order_rules import undone_work
 from raytx.wire.records import Act, ActKind
-from raytx.wire.statuses import ActorStatus
 from simulation.club import Entry
-from simulation.club_cluster import driven
+from simulation.club_cluster import driven, status_of
 from simulation.scheduled_apps import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
 
 reply = Event("reply", Entry)
@@ -30,15 +28,6 @@ async def ask_all(tx: Tx, _: Entry) -> None:
 
 question = Flow(name="question", input=Entry, run=ask, services=[], events=[reply])
 survey = Flow(name="survey", input=Entry, run=ask_all, services=[])
-
-
-def status_of(cluster, role: str = "log") -> ActorStatus:
-    loop = cluster.client.loop
-    tasks = []
-    status = cluster.roles[role].actor.status()
-    cluster.run_as(cluster.client, loop.run, lambda: tasks.append(loop.create_task(status)))
-    cluster.run_for(10)
-    return msgspec.msgpack.decode(tasks[0].result(), type=ActorStatus)
 
 
 def findings(cluster) -> list[str]:

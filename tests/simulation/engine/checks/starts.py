@@ -51,7 +51,7 @@ def missing_ticks(schedule: Schedule, records: Sequence[Record]) -> Iterator[str
     keys = {record.key for record in begun}
     origins = [record.origin for record in begun if isinstance(record.origin, Tick)]
     started = [tick.at_ms for tick in origins if tick.schedule == schedule.name]
-    if schedule.missed == "all" and started:
+    if (schedule.missed, schedule.overlap) == ("all", "allow") and started:
         for tick_ms in schedule.ticks_after(started[0]):
             if schedule.key_of(tick_ms) not in keys:
                 yield f"the tick {schedule.key_of(tick_ms)} was never started"
