@@ -23,7 +23,7 @@ class StoreSchemas(NamedTuple):
 
 
 # A start converts older data to these formats.
-NEWEST_SCHEMAS: Final = StoreSchemas(30, log=17, service=12, postgres=15)
+NEWEST_SCHEMAS: Final = StoreSchemas(32, log=18, service=12, postgres=16)
 _SCHEMAS: Final = (
     StoreSchemas(2, log=3, service=2, postgres=1),
     StoreSchemas(4, log=4, service=3, postgres=2),
@@ -39,6 +39,7 @@ _SCHEMAS: Final = (
     StoreSchemas(24, log=14, service=11, postgres=12),
     StoreSchemas(26, log=15, service=11, postgres=13),
     StoreSchemas(28, log=16, service=12, postgres=14),
+    StoreSchemas(30, log=17, service=12, postgres=15),
     NEWEST_SCHEMAS,
 )
 # The formats, by the schema of the log.

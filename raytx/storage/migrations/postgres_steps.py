@@ -83,6 +83,7 @@ CREATE TABLE {{p}}calls (
 """,
     ),
     Migration(log=f"CREATE TABLE raytx_lost_orders (mark {TEXT} PRIMARY KEY);", service=""),
+    Migration(log="", service=""),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)
 # The first version whose daily partitions may be merged into spans.

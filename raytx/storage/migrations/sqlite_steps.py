@@ -114,6 +114,8 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     no_table_changes,
     Deferrable(_SPENT_KEYS),
     Deferrable(_LOST_ORDERS),
+    # Format 32 changes no table, but earlier releases would misread its records.
+    no_table_changes,
 )
 # The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3
