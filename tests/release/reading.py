@@ -38,6 +38,7 @@ OF_A4D8FBCA = ("garage", "sql_garage")  # a directory of format 26 and a dump of
 OF_7271C9D7 = ("nursery", "sql_nursery")  # the same formats
 OF_A74F8558 = ("florist", "sql_florist")  # a directory of format 24 and a dump of format 25
 OF_1A25C19D = ("shop", "flow_shop", "isolated_shop", "isolated_flow_shop", "provider_shop")
+OF_82A44FF52 = ("early_hangar", "sql_early_hangar")  # formats 30 and 31
 WEBHOOK_SECRET = "whsec_" + "A" * 32
 AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_saga", "totals")
 
@@ -146,6 +147,8 @@ def folder(name: str) -> Path:
                 "bakery": 26,
                 "dairy": 28,
                 "caterer": 30,
+                "hangar": 32,
+                "sql_hangar": 33,
             }
         ).items()
     }
@@ -165,6 +168,7 @@ def folder(name: str) -> Path:
     commits |= dict.fromkeys(OF_ED59CC13, "ed59cc13") | dict.fromkeys(OF_407B5B58, "407b5b58")
     commits |= dict.fromkeys(OF_A4D8FBCA, "a4d8fbca") | dict.fromkeys(OF_7271C9D7, "7271c9d7")
     commits |= dict.fromkeys(OF_A74F8558, "a74f8558") | dict.fromkeys(OF_1A25C19D, "1a25c19d")
+    commits |= dict.fromkeys(OF_82A44FF52, "82a44ff52")
     return FOLDERS[commits[name]] if name in commits else Path(__file__).parent / formats[name]
 
 

@@ -40,8 +40,8 @@ def test_copies_and_backups_keep_the_format_and_the_deciders(rig, ops, tmp_path)
     directory = str(tmp_path / "returned")
     copy_to(database)
     copy_to(directory)
-    copies = [database, directory, tmp_path / "backup-31", tmp_path / "backup-30"]
-    assert [format_of(one) for one in copies] == [31, 30, 30, 30]
+    copies = [database, directory, tmp_path / "backup-33", tmp_path / "backup-32"]
+    assert [format_of(one) for one in copies] == [33, 32, 32, 32]
     assert [deciders_in(one) for one in copies] == [deciders] * 4 != [[]] * 4
     assert rig.client.lookup(key="order").applied().answer(WAIT_S).value == [110, 90]
     assert rig.balances() == [90, 110]
