@@ -265,7 +265,8 @@ class Tx:
                 option must not have the name of a parameter that the call leaves out.
             name: the step's name; by default, the operation's. Repeated names are numbered:
                 `reserve`, `reserve.2`.
-            timeout: how long to wait for the service; by default, until the flow's deadline.
+            timeout: how long to wait for the service, over all tries and restarts; by default,
+                until the flow's deadline.
             prepare_retry: how the call of `handler` is retried.
             finish_retry: how the step's commit or rollback is retried.
             may_abort: for a `perform_` handler, whether an abort after the call does no harm, as
@@ -279,7 +280,8 @@ class Tx:
 
         Note:
             A step that reaches its own `timeout` or `attempts_max` raises `StepError` even if the
-            cause is a bug in the handler, so your fallback runs then too. But when the
+            cause is a bug in the handler, so your fallback runs then too. An uncaught timeout
+            aborts the flow, except that such a bug parks a resumed or background flow. When the
             transaction's deadline passes, there is no exception to catch: the whole flow aborts, or
             is parked if it has no caller.
         """
