@@ -108,8 +108,6 @@ SUMMARIZED: Final = {
     "with_fakes",
 }
 # The members of these classes are listed even without a docstring.
-# The source has a marker in place of these defaults.
-MARKED_DEFAULTS: Final = {"rollback_order": "RollbackOrder.REVERSED"}
 LISTED_IN_FULL: Final = {"Handle", "OutcomeKind", "RollbackOrder", "State"}
 INHERITED: Final = ("done", "add_done_callback")
 # Members that only raytx itself calls.
@@ -227,8 +225,7 @@ def _parameters(function: Any) -> Iterator[str]:
         if is_keyword and not has_star:
             yield "*"
         has_star = is_keyword or bool(stars)
-        value = MARKED_DEFAULTS.get(one.name, one.default)
-        default = "" if value is None or stars else f" = {value}"
+        default = "" if one.default is None or stars else f" = {one.default}"
         is_evident = one.default is not None and str(one.annotation) in {"bool", "int", "str"}
         if is_evident or str(one.annotation) == "Any":
             yield f"{stars}{one.name}{default.replace(' = ', '=', 1)}"

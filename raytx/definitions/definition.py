@@ -11,7 +11,7 @@ from datetime import timedelta
 from enum import Enum
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 from pydantic import BaseModel, ValidationError
@@ -89,10 +89,6 @@ class RollbackOrder(Enum):
 
     PARALLEL = "parallel"
     REVERSED = "reversed"
-
-
-# This is not the member itself, so that a definition can tell whether its order was given.
-_DEFAULT_ORDER: Final = cast("RollbackOrder", object())
 
 
 class AbortReason(msgspec.Struct, frozen=True):
@@ -265,12 +261,10 @@ class Definition:
         deadline_ms: int = DEADLINE_MS_DEFAULT
     business_key: Callable[[Any], str] | None = None
     labels: Callable[[Any], Mapping[str, LabelValue | None]] | None = None
-    rollback_order: RollbackOrder = _DEFAULT_ORDER
+    rollback_order: RollbackOrder | None = None
     example: Callable[[int], Any] | None = None
     # Whether `deadline_ms` was given explicitly.
     has_own_deadline: bool = field(init=False)
-    # The order of transactions from before data format 32, whose default was `PARALLEL`.
-    unstored_order: RollbackOrder = field(init=False)
     # Whether the model allows inputs that are nested to any depth.
     open_ended: bool = field(init=False)
     by_name: Mapping[str, Step] = field(init=False)
@@ -308,8 +302,7 @@ class Definition:
         # Compare by identity, because an explicit deadline may equal the default.
         self._set(has_own_deadline=self.deadline_ms is not DEADLINE_MS_DEFAULT)
         self._set(deadline_ms=in_ms(self.deadline_ms))
-        self._set(unstored_order=_rollback_order(self, RollbackOrder.PARALLEL))
-        self._set(rollback_order=_rollback_order(self, RollbackOrder.REVERSED))
+        self._set(rollback_order=_rollback_order(self))
         _check_numbers(self)
         _check_parts(self)
         by_name = _index(self.name, self.steps)
@@ -340,6 +333,11 @@ class Definition:
 
     def _check_steps(self) -> None:
         raise NotImplementedError
+
+    @property
+    def unstored_order(self) -> RollbackOrder:
+        """The order of transactions from before data format 32, whose default was `PARALLEL`."""
+        return self.rollback_order or RollbackOrder.PARALLEL
 
     def rolls_back_in_reverse(self, begun: Begun) -> bool:
         """Whether a transaction of this definition has begun with the reversed order."""
@@ -575,9 +573,9 @@ def _check_numbers(flow: Definition) -> None:
         )
 
 
-def _rollback_order(flow: Definition, default: RollbackOrder) -> RollbackOrder:
-    if flow.rollback_order is _DEFAULT_ORDER:
-        return default
+def _rollback_order(flow: Definition) -> RollbackOrder | None:
+    if flow.rollback_order is None:
+        return None
     try:
         return RollbackOrder(flow.rollback_order)
     except ValueError:

@@ -66,7 +66,7 @@ class FlowOptions(TypedDict, total=False):
     deadline_ms: int | timedelta
     business_key: Callable[[Any], str] | None
     labels: Callable[[Any], Mapping[str, LabelValue | None]] | None
-    rollback_order: RollbackOrder
+    rollback_order: RollbackOrder | None
     example: Callable[[int], Any] | None
 
 

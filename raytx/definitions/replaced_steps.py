@@ -44,7 +44,6 @@ def _renamed(saga: Definition, abandoned: frozenset[str]) -> Definition:
     names = {step.name: unused_name(plain_name(step.name), abandoned) for step in saga.steps}
     renamed = replace(saga, steps=[_with_names(step, names) for step in saga.steps])
     object.__setattr__(renamed, "has_own_deadline", saga.has_own_deadline)
-    object.__setattr__(renamed, "unstored_order", saga.unstored_order)
     return renamed
 
 

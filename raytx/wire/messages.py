@@ -836,6 +836,8 @@ class OutcomeMessage(Wire, frozen=True):
     has_no_caller: bool = False
     # With ABORTED, `Decided.reason_code`.
     reason_code: str | None = None
+    # With COMMITTED but not `applied`, whether all steps are applied that the flow has kept.
+    has_only_rollbacks_left: bool = False
 
     @property
     def abort_reason(self) -> str:

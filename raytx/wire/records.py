@@ -695,11 +695,16 @@ class FlowRecords(Wire, frozen=True):
         """What the sleeper waits for; None while the flow is awake."""
         return None if self.wake_ms is None else self.stages[-1].wait
 
+    @property
+    def due_ms(self) -> int | None:
+        """Like `wake_ms`, but ignores the checks of the sleeper's rollbacks."""
+        if self.wait is None or self.wake_ms in (WAKE_CANCELLED, WAKE_SIGNALLED):
+            return self.wake_ms
+        return self.wait.until_ms
+
     def is_due(self, now_ms: int) -> bool:
         """Whether the sleeper's wait has timed out, or has been ended by an event or a cancel."""
-        if self.wait is None:
-            return False
-        return self.wake_ms in (WAKE_CANCELLED, WAKE_SIGNALLED) or self.wait.until_ms <= now_ms
+        return self.wait is not None and (self.due_ms or 0) <= now_ms
 
     @property
     def parts(self) -> list[Part]:

@@ -72,6 +72,16 @@ def waits_for_stage(progress: StepProgress, stage: int) -> bool:
     return is_earlier and progress.step_kind in _WAITING_KINDS and _has_undo(progress)
 
 
+def has_only_rollbacks_left(txn: Transaction) -> bool:
+    """Whether a committed flow's steps are applied, except for those that it has abandoned."""
+    assert txn.decided is not None
+    if txn.decided.commits is None or not txn.knows_steps:
+        return False
+    committed = filter(None, map(txn.steps.get, txn.decided.commits))
+    # A turn is given up only after the rollbacks.
+    return all(one.phase is Phase.DONE or one.is_applied or one is txn.turn for one in committed)
+
+
 def stage_of(step: AnyStep) -> int:
     return cast("StagedStep", step).stage
 

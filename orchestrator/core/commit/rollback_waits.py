@@ -22,6 +22,7 @@ from raytx.wire.records import Parked
 
 # A long flow records only the waits of the steps that are next.
 RECORDED_MAX: Final = 16
+REVIEW_AFTER_MS: Final = 100
 
 
 @dataclass(eq=False)
@@ -29,36 +30,36 @@ class RollbackWaits:
     _call: CoreCall
     _delivery: Delivery
 
+    def review_soon(self, txn: Transaction) -> None:
+        """Call this after a reply to a rollback. Replies that arrive together share one review."""
+        self._delivery.arm(txn, self._call.now_ms + REVIEW_AFTER_MS)
+
     def review(self, txn: Transaction) -> None:
-        """Bring the log up to date. Call this when a rollback has not succeeded at once."""
+        """Bring the log up to date; called whenever the transaction's timer is due."""
         waiting = list(islice(_unsent_rollbacks(txn), RECORDED_MAX))
         if txn.ended or not waiting:
             return
-        slow = self._slow_rollbacks(txn)
+        running = sorted(filter(_is_rolling_back, txn.steps.values()), key=_urgency)
         for progress in waiting:
             step = progress.step
-            awaited = (other for other in slow if txn.driver.is_undone_after(txn, step, other))
-            if other := next(awaited, None):
+            awaited = (other for other in running if txn.driver.is_undone_after(txn, step, other))
+            if (other := next(awaited, None)) is None:
+                self._end_wait(txn, step.name)
+            elif other.parked or other.first_sent_ms + RECORD_AFTER_MS <= self._call.now_ms:
                 self._record(txn, progress, _reason(other))
+            else:
+                self._delivery.arm(txn, other.first_sent_ms + RECORD_AFTER_MS)
 
     def end(self, txn: Transaction, progress: StepProgress) -> None:
         """If a waiting rollback is sent now, the reasons of all recorded waits are outdated."""
-        if progress.step.name in (txn.trouble.rollback_waits or ()) and not txn.ended:
-            for step in txn.trouble.take_rollback_waits():
-                self._call.append(Parked.end_wait(txn.id, step, self._call.wall_ms))
+        waits = txn.trouble.rollback_waits
+        if waits and progress.step.name in waits and not txn.ended:
+            for step in list(waits):
+                self._end_wait(txn, step)
 
-    def _slow_rollbacks(self, txn: Transaction) -> list[StepProgress]:
-        """Return the slow rollbacks, the parked ones first, and set a timer for the others."""
-        slow = []
-        for progress in txn.steps.values():
-            if progress.phase is not Phase.FINISHING or progress.kind is not Kind.ROLLBACK:
-                continue
-            slow_from_ms = progress.first_sent_ms + RECORD_AFTER_MS
-            if progress.parked or slow_from_ms <= self._call.now_ms:
-                slow.append(progress)
-            else:
-                self._delivery.arm(txn, slow_from_ms)
-        return sorted(slow, key=lambda progress: not progress.parked)
+    def _end_wait(self, txn: Transaction, step: str) -> None:
+        if txn.trouble.end_rollback_wait(step):
+            self._call.append(Parked.end_wait(txn.id, step, self._call.wall_ms))
 
     def _record(self, txn: Transaction, progress: StepProgress, reason: str) -> None:
         step = progress.step
@@ -77,10 +78,9 @@ class RollbackWaits:
 def _unsent_rollbacks(txn: Transaction) -> Iterator[StepProgress]:
     """Yield the steps that are to be undone but have to wait, the latest first."""
     if txn.decided is not None:
+        unsent = (name for name, one in reversed(txn.steps.items()) if one.phase < Phase.FINISHING)
         names = (
-            name
-            for name in reversed(txn.steps)
-            if fate_of(txn.decided, name, is_locking=False) is Kind.ROLLBACK
+            name for name in unsent if fate_of(txn.decided, name, is_locking=False) is Kind.ROLLBACK
         )
     elif txn.flow is not None and txn.flow.unreleased:
         names = (name for name in reversed(txn.steps) if name in txn.flow.unreleased)
@@ -91,6 +91,15 @@ def _unsent_rollbacks(txn: Transaction) -> Iterator[StepProgress]:
         is_unsent = progress.phase < Phase.FINISHING and not progress.step.is_performed
         if is_unsent and progress is not txn.turn:
             yield progress
+
+
+def _is_rolling_back(progress: StepProgress) -> bool:
+    return progress.phase is Phase.FINISHING and progress.kind is Kind.ROLLBACK
+
+
+def _urgency(rollback: StepProgress) -> tuple[bool, int]:
+    """Sort the parked rollbacks first, and then the oldest."""
+    return not rollback.parked, rollback.first_sent_ms
 
 
 def _reason(awaited: StepProgress) -> str:

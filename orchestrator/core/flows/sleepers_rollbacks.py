@@ -43,17 +43,18 @@ class SleepersRollbacks:
         self.by_id[txn.id] = txn
         for progress in rollbacks_due(txn, flow_of(txn)):
             self._protocol.finishing.roll_back_abandoned(txn, progress)
-        self._end_if_done(txn)
+        self._review(txn)
 
     def on_reply(self, reply: Reply) -> None:
         if (txn := self.by_id.get(reply.transaction)) is not None:
             self._protocol.on_reply(txn, reply)
-            self._end_if_done(txn)
+            self._review(txn)
 
     def on_timer(self, identity: str) -> None:
         txn = self.by_id.get(identity)
         if txn is not None and txn.armed_ms <= self._protocol.call.now_ms:
             self._protocol.on_due(txn)
+            self._review(txn)
 
     def drop(self, identity: str) -> None:
         if (txn := self.by_id.pop(identity, None)) is not None:
@@ -64,8 +65,11 @@ class SleepersRollbacks:
         for txn in [txn for txn in self.by_id.values() if txn.partition in partitions]:
             self.drop(txn.id)
 
-    def _end_if_done(self, txn: Transaction) -> None:
+    def _review(self, txn: Transaction) -> None:
         flow = flow_of(txn)
+        # These rollbacks cannot be parked, so they would fill the bulkheads of their services.
+        for name in flow.unreleased:
+            txn.steps[name].stop_awaiting()
         if not flow.unreleased:
             self._protocol.call.append(RolledBack(txn.id, flow.records.stages[-1].number))
             self.drop(txn.id)

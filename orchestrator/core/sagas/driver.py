@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from pydantic import BaseModel
@@ -226,6 +227,7 @@ class SagaDriver(Driver[Transaction]):
             return _ALL_AT_ONCE
         if decided.step in txn.steps:
             note_refusal(txn, txn.steps[decided.step], decided.code)
+            _note_steps_behind_refusal(txn, decided.step)
         return FinishPlan(order=_DependentsFirst(bool(self._executions.serializable)))
 
     def is_undone_after(self, txn: Transaction, step: AnyStep, other: StepProgress) -> bool:
@@ -338,6 +340,15 @@ class SagaDriver(Driver[Transaction]):
         self._decisions.decide(txn, decided)
 
 
+def _note_steps_behind_refusal(txn: Transaction, step: str) -> None:
+    """No earlier process can have sent the steps that depend on a refused one."""
+    saga = _saga_of(txn)
+    if txn.steps[step].has_no_effect:
+        for later in saga.prepares:
+            if step in saga.ancestors[later.name]:
+                txn.steps[later.name].note_no_effect()
+
+
 class _DependentsFirst(NamedTuple):
     has_locking_steps: bool
 
@@ -345,11 +356,11 @@ class _DependentsFirst(NamedTuple):
         step = progress.step
         if not progress.needs_undo:
             return False
+        successors = _saga_of(txn).dependents.get(step.name, ())
+        others: Iterable[StepProgress] = (txn.steps[later.name] for later in successors)
         # A direct successor waits for its own successors, unless it is resolved or a locking step.
         if txn.may_be_parked or self.has_locking_steps or txn.replaced:
-            others: Iterable[StepProgress] = txn.steps.values()
-        else:
-            others = (txn.steps[later.name] for later in _saga_of(txn).dependents[step.name])
+            others = chain(others, txn.steps.values())
         return any(txn.driver.is_undone_after(txn, step, other) for other in others)
 
     def freed_by(self, txn: Transaction, step: AnyStep) -> Iterable[str]:

@@ -100,10 +100,9 @@ class Trouble(msgspec.Struct, eq=False):
         self.rollback_waits = waits | {step: reason}
         return waits.get(step) != reason
 
-    def take_rollback_waits(self) -> list[str]:
-        steps = list(self.rollback_waits or ())
-        self.rollback_waits = None
-        return steps
+    def end_rollback_wait(self, step: str) -> bool:
+        """Return whether the step had a recorded wait."""
+        return (self.rollback_waits or {}).pop(step, None) is not None
 
     def restore_resolved_steps(self, stored: StoredTransaction) -> None:
         self.resolved_steps = {

@@ -191,8 +191,8 @@ def _is_busy(stored: StoredTransaction, mark: list[Parked] | None, now_ms: int) 
     # An abort starts nothing, and may wait for a minute before its last rollback.
     if stored.state is TransactionState.ABORTING:
         return False
-    wake_ms = stored.sleeper.wake_ms if stored.sleeper else None
-    return wake_ms is None or wake_ms <= now_ms
+    due_ms = stored.sleeper.due_ms if stored.sleeper else None
+    return due_ms is None or due_ms <= now_ms
 
 
 def _apply(

@@ -49,7 +49,7 @@ def ending_soon(place: Place, transactions: Collection[str], until_ms: float) ->
             stored.begun.transaction
             for start in range(0, len(ids), CHUNK_SIZE)
             for stored in load_stored(log, ids[start : start + CHUNK_SIZE])
-            if not stored.parked and ((stored.flow and stored.flow.wake_ms) or 0) < until_ms
+            if not stored.parked and ((stored.flow and stored.flow.due_ms) or 0) < until_ms
         }
 
 

@@ -66,3 +66,47 @@ def test_the_parent_waits_for_the_rollbacks_of_an_aborted_child(ending, failures
     rental = Rental(failures=failures, ending=ending)
     given(App(flows=[rent])).submitted(rent, rental, **cancel).expect("ABORTED")
     assert UNDONE == ["machine", "gpu"]
+
+
+class Desk(Service):
+    name = "desk"
+
+    async def query_return(self, call: Call) -> None:
+        UNDONE.append("undo")
+
+    async def query_bill(self, call: Call) -> None:
+        UNDONE.append("next step")
+
+
+desk = Desk()
+
+
+@Flow.define(services=[cloud])
+async def boot_if_possible(tx: Tx, rental: Rental) -> Rental:
+    with suppress(Abort):
+        async with tx.attempt():
+            await boot(tx, rental)
+    return rental
+
+
+@Flow.define(services=[desk])
+async def give_back(tx: Tx, rental: Rental) -> None:
+    await tx.step(desk.query_return)
+
+
+@pytest.mark.parametrize("undo", [None, give_back])
+def test_the_rollbacks_of_a_committed_child_delay_only_the_parents_rollbacks(undo):
+    trying = Subflow(do=boot_if_possible, undo=undo)
+
+    @Flow.define(services=[cloud, desk, trying])
+    async def rent_any(tx: Tx, rental: Rental) -> None:
+        await tx.step(cloud.prepare_gpu)
+        await tx.step(trying.prepare, rental)
+        await tx.step(desk.query_bill)
+        raise Abort("GAVE_UP")
+
+    UNDONE.clear()
+    FAILURES.clear()
+    rental = Rental(failures=30, ending="abort")
+    given(App(flows=[rent_any])).submitted(rent_any, rental).expect("ABORTED", code="GAVE_UP")
+    assert ["next step", "machine", *["undo"] * bool(undo), "gpu"] == UNDONE

@@ -1,5 +1,6 @@
 """By default, a step is undone only after the steps that began after its answer."""
 
+import dataclasses
 from contextlib import suppress
 from datetime import timedelta
 
@@ -202,3 +203,22 @@ def test_a_transaction_without_a_stored_order_keeps_the_former_default(
         Intake, "_new_begun", lambda *given: replace(new_begun(*given), reversed_rollback=None)
     )
     assert len(aborted(kind, **options).rounds()) == rounds
+
+
+@pytest.mark.parametrize("order", [None, *RollbackOrder])
+def test_a_copy_of_a_definition_has_the_same_former_order(order):
+    saga = chain(**({"rollback_order": order} if order else {}))
+    assert dataclasses.replace(saga, version=2).unstored_order is (order or RollbackOrder.PARALLEL)
+    copy = dataclasses.replace(saga, rollback_order=RollbackOrder.REVERSED)
+    assert copy.unstored_order is RollbackOrder.REVERSED
+
+
+def test_the_steps_behind_a_refusal_delay_nothing_after_a_wake():
+    gpu, card, _, machine, _ = chain().steps
+    card = dataclasses.replace(card, request=lambda _: Number(n=-1))
+    machine = dataclasses.replace(machine, after=("card",))
+    bench = UndoBench(Saga(name="order", input=Number, steps=[gpu, card, machine]))
+    bench.submit(start_ms=bench.now_ms + 5_000)
+    bench.wait(6_000)
+    assert bench.steps(Kind.PREPARE) == ["gpu", "card"]
+    assert "gpu" in bench.undoing()

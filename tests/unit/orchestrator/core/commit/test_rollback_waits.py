@@ -1,12 +1,15 @@
 """The log says which rollback waits for which, and why."""
 
+from contextlib import suppress
+
 import pytest
 
 from raytx import Abort
-from raytx.orchestrator.core.commit.rollback_waits import RECORDED_MAX
-from raytx.wire.messages import Status
+from raytx.orchestrator.core.commit.rollback_waits import RECORDED_MAX, RollbackWaits
+from raytx.wire.messages import Kind, Status
 from raytx.wire.records import UNANSWERED, Parked
-from unit.orchestrator.core.flows.flow_bench import ship, take
+from unit.orchestrator.core.commit.test_direct_order import North, direct
+from unit.orchestrator.core.flows.flow_bench import flow_of, post, ship, take
 from unit.orchestrator.core.flows.undo_bench import UndoBench
 
 WAITS = "its rollback waits for that of step machine at post, which "
@@ -71,3 +74,67 @@ def test_a_long_flow_records_only_the_steps_that_are_next():
     bench = aborted(names)
     bench.tick(1_100)
     assert set(bench.recorded_waits()) == set(names[-RECORDED_MAX:])
+
+
+def test_a_wait_names_another_rollback_once_the_first_has_finished():
+    async def function(tx, _):
+        await take(tx, name="gpu")
+        await tx.gather(ship(tx, name="machine"), take(tx, name="disk"))
+        raise Abort("NO")
+
+    bench = UndoBench(function)
+    bench.submit()
+    bench.tick(600_000)
+    assert bench.recorded_waits() == {"gpu": WAITS + "is parked"}
+    bench.acknowledge("machine")
+    bench.tick(1_100)
+    assert "step disk at stock" in bench.recorded_waits()["gpu"]
+
+
+def test_a_wait_ends_with_the_awaited_rollback_even_if_the_flow_has_locked_the_rows():
+    async def function(tx, _):
+        with suppress(Abort):
+            async with tx.attempt():
+                await direct(tx, "row")
+                await ship(tx, name="machine")
+                raise Abort("NO")
+        await direct(tx, "pay", "pay")
+        await ship(tx, name="slow")
+
+    bench = UndoBench(flow_of(function, services=[North(), post]))
+    bench.silent = {"slow"}
+    bench.submit()
+    bench.tick(1_100)
+    assert set(bench.recorded_waits()) == {"row"}
+    bench.acknowledge("machine")
+    bench.tick(1_100)
+    assert bench.undoing() == set()
+    assert bench.recorded_waits() == {}
+
+
+def test_a_step_without_an_undo_is_not_said_to_wait():
+    async def function(tx, _):
+        await direct(tx, "review", "kept")
+        await direct(tx, "row")
+        await ship(tx, name="machine")
+        raise Abort("NO")
+
+    bench = UndoBench(flow_of(function, services=[North(), post]))
+    bench.submit()
+    bench.tick(1_100)
+    assert set(bench.recorded_waits()) == {"row"}
+
+
+def test_many_failed_rollbacks_share_one_review(monkeypatch):
+    async def function(tx, _):
+        await tx.gather(*[ship(tx, name=f"machine{number}") for number in range(50)])
+        raise Abort("NO")
+
+    bench = UndoBench(function)
+    bench.submit()
+    reviews = []
+    monkeypatch.setattr(RollbackWaits, "review", reviews.append)
+    for command in [one for one in bench.sent if one.kind is Kind.ROLLBACK]:
+        bench.reply(command, Status.WORKING)
+    bench.tick(200)
+    assert len(reviews) == 1

@@ -518,10 +518,7 @@ def test_a_parked_rollback_keeps_the_steps_before_it_waiting() -> None:
     (rollback,) = commands(bench.stored(bench.reply(b, Status.NO, "E_UNAVAILABLE")))
     effects = bench.reply(rollback, Status.VIOLATION, "E_VIOLATION")
     assert sent(effects) == []
-    assert [(one.step, one.kind.name) for one in effects.records] == [
-        ("b", "PARKED"),
-        ("a", "WAITING"),
-    ]
+    assert [(one.step, one.kind.name) for one in effects.records] == [("b", "PARKED")]
     assert sent(bench.reply(rollback, Status.ACK)) == [("a", "ROLLBACK", 1)]
 
 

@@ -7,6 +7,9 @@ import pytest
 from raytx import Abort
 from raytx.orchestrator.core.flows import sleepers_rollbacks
 from raytx.orchestrator.core.policy.rollbacks import CHECK_MS_MAX
+from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.storage.memory.journal import Journal
+from raytx.storage.memory.log_tables import MemoryLogTables
 from raytx.wire.messages import Kind, Status
 from raytx.wire.records import TransactionState, Woken
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, approval, ship, take
@@ -98,3 +101,32 @@ def test_beyond_the_limit_on_copies_each_sleeper_still_gets_its_turn(bench, monk
     bench.sent = []
     bench.wait(CHECK_MS_MAX)
     assert bench.id() in {one.transaction for one in bench.sent if one.kind is Kind.ROLLBACK}
+
+
+@pytest.mark.parametrize("status", [None, Status.WORKING, Status.ERROR])
+def test_the_rollbacks_of_sleepers_leave_room_for_new_orders(status):
+    bench = UndoBench(gives_up_and_waits, external={("post", "take")})
+    for number in range(bench.options["open_max"] + 5):
+        caller = bench.submit(f"order-{number}")
+        for _ in range(3):
+            bench.tick(800)
+            latest = {one.transaction: one for one in bench.sent if one.kind is Kind.ROLLBACK}
+            bench.sent = []
+            for command in latest.values() if status else ():
+                bench.reply(command, status, calls=1)
+        assert bench.said(caller) == ("WAITING", "")
+
+
+def test_after_a_failover_the_rollbacks_go_on_and_only_an_overdue_wait_is_held(bench):
+    bench.now_ms += 1_000
+    tables = MemoryLogTables(Journal("log", bench.log.tables._journal.entries), "run")
+    tables.loss_ms = bench.now_ms
+    tables.loss_epoch = 2
+    bench.log = LogStore(tables, "run", 7 * DAY_MS)
+    bench.crash()
+    bench.wait(CHECK_MS_MAX)
+    assert bench.log.parked_codes() == []
+    assert bench.rounds() == [{"machine"}, {"gpu"}]
+    bench.wait(91 * DAY_MS)
+    assert bench.log.parked_codes() == [["E_FAILOVER"]]
+    assert bench.stored().decided is None
