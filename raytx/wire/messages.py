@@ -142,6 +142,8 @@ class CallTerms(Wire, frozen=True):
     lost_call_ms: int = 0
     # Whether the step's `timeout` has passed. The service may then only repeat a stored vote.
     is_overdue: bool = False
+    # Otherwise the time until it passes, or 0 if the step has no `timeout`.
+    timeout_ms: int = 0
 
 
 NO_CALL = CallTerms()

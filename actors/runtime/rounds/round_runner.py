@@ -62,6 +62,7 @@ from raytx.app_code.handler_log import in_step
 from raytx.definitions.no_result import ChildReport, UnfinishedAbort
 from raytx.errors import ErrorCode, RaytxError
 from raytx.limits import clipped
+from raytx.retry import OVERDUE
 from raytx.rpc.bundling import BUNDLE_MAX
 from raytx.shared_policy import late_requests
 from raytx.shared_policy.services import stores_misfit
@@ -441,14 +442,12 @@ class RoundRunner:
             return self._call_first(work, operation, row, this_round)
         if operation.is_async:
             return _vote_outside(work, operation, row, this_round)
+        if command.call.is_overdue and work.answer is UNASKED:
+            return ledger.answer(command, Status.ERROR, ErrorCode.TIMEOUT, OVERDUE)
         state = self._state_of(this_round.state)
         result, encoded, decoded = run_handler(operation, command, state, request, work.answer)
         if encoded is None:
-            if isinstance(result, NotYet):
-                return _not_yet(command, result)
-            return this_round.vote(
-                command, ledger.refused(command, result.code, result.message, this_round.now_ms)
-            )
+            return _decline(command, result, this_round)
         row = ledger.prepared(command, encoded, this_round.now_ms, row)
         self._prepared.put(
             (row.transaction, row.step),
@@ -806,6 +805,13 @@ def _delayed(command: Command, provider: Provider) -> Reply:
         problem,
         retry_after_ms=provider.retry_after_ms,
     )
+
+
+def _decline(command: Command, result: NotYet | Refused, this_round: ServiceRound) -> Reply:
+    if isinstance(result, NotYet):
+        return _not_yet(command, result)
+    row = ledger.refused(command, result.code, result.message, this_round.now_ms)
+    return this_round.vote(command, row)
 
 
 def _not_yet(command: Command, reply: NotYet) -> Reply:

@@ -6,6 +6,7 @@ from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.flows.subflow_steps import with_child_terms
 from raytx.orchestrator.core.flows.wake_cause import has_waited
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
@@ -147,6 +148,9 @@ def _for_provider(
         terms = replace(terms, left_ms=_left_ms(txn, progress, call.now_ms), backlog=backlog)
         if _is_overdue(progress, call.now_ms):
             terms = replace(terms, is_overdue=True)
+        elif progress.timeout_ms < NEVER_MS:
+            end_ms = min(progress.timeout_ms, progress.overdue_ms)
+            terms = replace(terms, timeout_ms=max(end_ms - call.now_ms, 1))
         if txn.pivots is not None and command.step_kind is StepKind.PIVOT:
             terms = replace(terms, found_result=txn.pivots.found_result)
     return replace(command, call=terms)

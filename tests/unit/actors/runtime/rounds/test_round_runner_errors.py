@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx.actors.runtime.rounds.round_runner import RoundRunner
@@ -20,7 +21,7 @@ from raytx.storage.sqlite.schema import create_store
 from raytx.storage.sqlite.tables import SqliteServiceTables
 from raytx.storage.tables import StoreError
 from raytx.wire.ids import make_id
-from raytx.wire.messages import Command, Kind, Reply, Status
+from raytx.wire.messages import CallTerms, Command, Kind, Reply, Status
 
 P = Kind.PREPARE
 C = Kind.COMMIT
@@ -403,3 +404,12 @@ def test_a_cached_request_is_used_only_for_its_own_row(rig: RoundRig) -> None:
     rig.runner._prepared.put(key, (row, Order(what="pen"), None))
     request, _ = rig.runner._request_and_result(operation, other)
     assert request.what == "ink"
+
+
+def test_after_its_timeout_a_step_gets_only_a_stored_vote(rig: RoundRig) -> None:
+    rig.run(work(P, "early"))
+    late = [work(P, "early"), work(P, "late", number=2)]
+    terms = CallTerms(is_overdue=True)
+    replies = rig.run(*(replace(one, command=replace(one.command, call=terms)) for one in late))
+    assert [reply.status for reply in replies] == [Status.YES, Status.ERROR]
+    assert rig.done == ["early"]

@@ -300,3 +300,13 @@ def test_a_wall_clock_that_is_set_back_does_not_lengthen_the_timeout():
     bench.restart_after(-HOUR_MS)
     bench.tick(6_000)
     assert bench.end[0] == "E_TIMEOUT"
+
+
+def test_a_providers_service_is_told_when_the_timeout_ends():
+    async def function(tx, _):
+        await taking(5)(tx)
+
+    bench = FlowBench(function, external={("stock", "take")})
+    bench.silent = {"take"}
+    bench.submit()
+    assert bench.sent[-1].call.timeout_ms == 5_000
