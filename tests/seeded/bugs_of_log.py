@@ -62,7 +62,7 @@ LOG: Final = (
         "a key whose transaction was aborted is bound to a new one",
         (
             Edit(
-                f"{_APPEND_GROUP}._begin",
+                f"{_APPEND_GROUP}._bind",
                 "if bound is not None:",
                 "if bound is not None and self._load(bound).state is not TransactionState.ABORTED:",
             ),

@@ -109,7 +109,7 @@ SERVICES: Final = (
         "NotYet becomes a durable refusal instead of being tried again",
         (
             Edit(
-                f"{_ROUND_RUNNER}._prepare",
+                "raytx.actors.runtime.rounds.round_runner:_decline",
                 "return _not_yet(command, result)",
                 'return this_round.vote(command, ledger.refused(command, "NOT_YET", result.reason, '
                 "this_round.now_ms))",

@@ -273,8 +273,8 @@ def _app(*, has_decider: bool) -> App:
         example=_example,
     )
     flows = [
-        flow,
-        replace(flow, name="reversed_flow", rollback_order=RollbackOrder.REVERSED),
+        replace(flow, rollback_order=RollbackOrder.PARALLEL),
+        replace(flow, name="reversed_flow"),
         replace(flow, name="child", run=child),
         Flow(name="report", input=BatchResult, run=report, services=[turns, carrier]),
         invoice,

@@ -67,13 +67,14 @@ app = App(
     _SERVICES,
     [
         Flow(name="bill", input=Input, run=bill, services=[], example=lambda n: {"number": n}),
-        Saga(name="renewal", input=Input, steps=_STEPS, deadline_ms=6_000),
         Saga(
-            name="renewal_reversed",
+            name="renewal",
             input=Input,
             steps=_STEPS,
-            rollback_order=RollbackOrder.REVERSED,
+            deadline_ms=6_000,
+            rollback_order=RollbackOrder.PARALLEL,
         ),
+        Saga(name="renewal_reversed", input=Input, steps=_STEPS),
     ],
 )
 

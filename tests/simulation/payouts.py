@@ -122,8 +122,8 @@ _ORDER = Flow(name="order", run=order, services=_SERVICES, events=[VERDICT], **_
 app = App(
     _SERVICES,
     [
-        _ORDER,
-        replace(_ORDER, name="reversed_order", rollback_order=RollbackOrder.REVERSED),
+        replace(_ORDER, rollback_order=RollbackOrder.PARALLEL),
+        replace(_ORDER, name="reversed_order"),
         Flow(name="launch", run=launch, services=[], **_COMMON),
     ],
 )

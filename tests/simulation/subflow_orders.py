@@ -138,8 +138,8 @@ _ORDER = _flow(order, *_SERVICES, events=[VERDICT], example=_example)
 app = App(
     _SERVICES,
     [
-        _ORDER,
-        replace(_ORDER, name="reversed_order", rollback_order=RollbackOrder.REVERSED),
+        replace(_ORDER, rollback_order=RollbackOrder.PARALLEL),
+        replace(_ORDER, name="reversed_order"),
         _flow(launch, example=_example),
         *opening.raytx_flows,
         *extending.raytx_flows,
