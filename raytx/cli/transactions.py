@@ -118,7 +118,7 @@ def transactions_table(
         "began": lambda row: iso(row.began_ms),
         "age": lambda row: format_duration(max(now_ms - row.began_ms, 0)),
         "code": lambda row: ", ".join(dict.fromkeys(code for code, _ in _reasons(row))),
-        "service/step": lambda row: ", ".join(dict.fromkeys(step for _, step in _reasons(row))),
+        "service/step": _failed_steps,
     }
     if any(summary.wait for summary in found):
         cells["waiting for"] = lambda row: awaited(row.wait) if row.wait else ""
@@ -211,6 +211,10 @@ def _flow(row: TransactionSummary, *, is_wide: bool) -> str:
 def _state(one: TransactionSummary) -> Text:
     state = styled_state("sleeping" if one.sleeping and not one.decided_ms else one.state)
     return state.append(" parked", style="bold yellow") if one.parked else state
+
+
+def _failed_steps(one: TransactionSummary) -> str:
+    return ", ".join(dict.fromkeys(step for _, step in _reasons(one) if step))
 
 
 def _reasons(one: TransactionSummary) -> list[tuple[str, str]]:

@@ -265,8 +265,8 @@ class Tx:
                 option must not have the name of a parameter that the call leaves out.
             name: the step's name; by default, the operation's. Repeated names are numbered:
                 `reserve`, `reserve.2`.
-            timeout: how long to wait for the service, over all tries and restarts; by default,
-                until the flow's deadline.
+            timeout: how long to wait for the service, over all tries; by default, until the
+                flow's deadline.
             prepare_retry: how the call of `handler` is retried.
             finish_retry: how the step's commit or rollback is retried.
             may_abort: for a `perform_` handler, whether an abort after the call does no harm, as

@@ -63,15 +63,17 @@ class RollbackWaits:
 
     def _record(self, txn: Transaction, progress: StepProgress, reason: str) -> None:
         step = progress.step
-        if txn.trouble.note_rollback_wait(step.name, reason):
+        earlier = txn.trouble.rollback_wait(step.name)
+        if earlier is None or earlier.message != reason:
             record = Parked.wait(
                 txn.id,
                 step.name,
-                self._call.wall_ms,
+                earlier.at_ms if earlier else self._call.wall_ms,
                 reason=reason,
                 service=step.service,
                 reason_code=Reason.ROLLBACK_ORDER,
             )
+            txn.trouble.note_rollback_wait(record)
             self._call.append(record)
 
 

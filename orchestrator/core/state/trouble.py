@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
-from raytx.wire.records import StoredTransaction
+from raytx.wire.records import Parked, StoredTransaction
 from raytx.wire.replacements import plain_name
 
 
@@ -50,8 +50,8 @@ class Trouble(msgspec.Struct, eq=False):
     resolved_steps: dict[str, bool] = {}
     # The replies after which a transaction with many steps might have been deferred.
     replies: int = 0
-    # For each step whose rollback waits for another one, the reason that the log has.
-    rollback_waits: dict[str, str] | None = None
+    # For each step whose rollback waits for another one, the record that the log has.
+    rollback_waits: dict[str, Parked] | None = None
 
     def count_reply(self) -> int:
         self.replies += 1
@@ -94,11 +94,11 @@ class Trouble(msgspec.Struct, eq=False):
     def is_looked_up(self, step: str) -> bool:
         return step in (self.looked_up_ms or ())
 
-    def note_rollback_wait(self, step: str, reason: str) -> bool:
-        """Return whether the reason is new."""
-        waits = self.rollback_waits or {}
-        self.rollback_waits = waits | {step: reason}
-        return waits.get(step) != reason
+    def rollback_wait(self, step: str) -> Parked | None:
+        return (self.rollback_waits or {}).get(step)
+
+    def note_rollback_wait(self, record: Parked) -> None:
+        self.rollback_waits = (self.rollback_waits or {}) | {record.step: record}
 
     def end_rollback_wait(self, step: str) -> bool:
         """Return whether the step had a recorded wait."""

@@ -41,6 +41,7 @@ def test_a_parked_rollback_keeps_the_gpu_until_it_is_resolved(set_up, request, t
         until(lambda: f"{WAITS}is parked" in run(client, "show one"))
         assert "1 waiting at pool, step gpu" in run(client, "status")
         assert f"{WAITS}is parked" in run(client, "status")
+        assert "BOOT_FAILED, E_SERVICE_ERROR  cloud/machine" in run(client, "list")
         assert taken(client) == {"large": 1, "small": 0}
 
         # A machine that was never started keeps no GPU.

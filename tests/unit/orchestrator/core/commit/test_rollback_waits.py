@@ -6,7 +6,7 @@ import pytest
 
 from raytx import Abort
 from raytx.orchestrator.core.commit.rollback_waits import RECORDED_MAX, RollbackWaits
-from raytx.wire.messages import Kind, Status
+from raytx.wire.messages import ActKind, Kind, Status
 from raytx.wire.records import UNANSWERED, Parked
 from unit.orchestrator.core.commit.test_direct_order import North, direct
 from unit.orchestrator.core.flows.flow_bench import flow_of, post, ship, take
@@ -138,3 +138,22 @@ def test_many_failed_rollbacks_share_one_review(monkeypatch):
         bench.reply(command, Status.WORKING)
     bench.tick(200)
     assert len(reviews) == 1
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_wait_keeps_its_start_when_its_reason_changes(is_restarted):
+    bench = aborted(["gpu"])
+    bench.tick(1_100)
+    (first,) = bench.stored().waits
+    if is_restarted:
+        bench.crash()
+    bench.tick(600_000)
+    (last,) = bench.stored().waits
+    assert (last.at_ms, last.message) == (first.at_ms, WAITS + "is parked")
+
+
+def test_resolving_a_waiting_step_names_the_rollback_to_resolve():
+    bench = aborted()
+    bench.tick(600_000)
+    answer = bench.answers[bench.act(ActKind.RESOLVE, "gpu")]
+    assert answer.message == f"step 'gpu' is not parked: {WAITS}is parked"
