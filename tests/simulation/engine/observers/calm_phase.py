@@ -47,8 +47,9 @@ class CalmPhase:
         self._locks = locks
         self._sent: Counter[Hashable] = Counter()
         self._keys: set[str] = set()
-        # The number of requests that reuse a key. Each may make a shard send a commit again in
-        # order to read the results, or finish a transaction again whose Ended is not stored yet.
+        # The number of operators' actions, and of requests that reuse a key. Each may make a shard
+        # send a commit again in order to read the results, or finish a transaction again whose
+        # Ended is not stored yet.
         self._rereads = 0
         # Callers without an answer, and decided transactions that have not ended.
         self._callers = 0
@@ -124,6 +125,7 @@ class CalmPhase:
     def _requests(self, body: bytes) -> None:
         bundle = REQUESTS.decode(body)
         requests: list[Any] = [*bundle.submits, *bundle.cancels, *bundle.lookups, *bundle.signals]
+        self._rereads += len(bundle.acts)
         for request in requests:
             self._once(("request", request.number))
             if request.key in self._keys:
