@@ -71,7 +71,8 @@ class SeriesSearch:
 
     def _note(self, stored: StoredTransaction, acts: list[Act]) -> None:
         txn = stored.begun.transaction
-        if stored.begun.flow == self._flow and stored.begun.called_by is None:
+        is_undo = stored.begun.called_by is not None and stored.begun.called_by.is_undo
+        if stored.begun.flow == self._flow and not is_undo:
             members = self.part.committed if stored.state in _COMMITS else self.part.uncommitted
             members.append(txn)
         if not stored.ended_ms:

@@ -159,6 +159,13 @@ class Begun(Wire, frozen=True, tag="begun"):
         return self.flow == BATCH_FLOW
 
     @property
+    def continues_cancelled_series(self) -> bool:
+        """Whether the transaction begins as cancelled. A subflow's `undo` must always run."""
+        if self.called_by is not None:
+            return self.flow in self.cancelled_series and not self.called_by.is_undo
+        return isinstance(self.origin, Parent) and self.origin.is_cancelled
+
+    @property
     def redrive_of(self) -> str:
         """The id of the aborted attempt whose key this transaction has taken over, or ""."""
         return self.origin.transaction if isinstance(self.origin, Redrive) else ""
