@@ -1,11 +1,16 @@
 """Finds what keeps a scheduled run open, for a schedule's `overlap`.
 
 The *parts* of a run are its own transaction, the children of its subflows, the batches that these
-start, and each batch's `then`. A batch that is cancelled ends before its children, which then
-become parts too. Any other transaction that a part starts is no part.
+start, and each batch's `then`. A batch ends before its children if it is cancelled, or if they are
+deferred. Those children then become parts too. Any other transaction that a part starts is no part.
+The log adds each attempt that a redrive of one of the schedule's runs begins.
 
 A part ends only after its starts have taken effect, so there is no moment between two parts. The
 scheduler stores the open parts, because they may outlast the retention of those that led to them.
+
+A batch can leave many children behind, and one of them is enough to keep the run open. They are
+therefore stored after the other parts, and read only until an open part is found. The newest come
+first, because they tend to end last, so that the stored list seldom changes.
 """
 
 from __future__ import annotations
@@ -13,51 +18,33 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Sequence
 from functools import partial
 from itertools import batched
-from typing import Final
 
 from msgspec.structs import replace
 
+from raytx.application.cron import schedule_of_key
 from raytx.orchestrator.shard.batch_steps import LOOKUPS_AT_ONCE
 from raytx.orchestrator.transaction_log.cancelled_series import starts_of
-from raytx.orchestrator.transaction_log.logged_batch import (
-    LoggedBatch,
-    is_readable_batch,
-    outcome_of_child,
-)
+from raytx.orchestrator.transaction_log.logged_batch import LoggedBatch, is_readable_batch
 from raytx.rpc.transport import RemoteLog, call_until_answered
 from raytx.wire.messages import SubflowCall
 from raytx.wire.records import StoredTransaction
 from raytx.wire.subflows import child_key
 
-# No more children of a cancelled batch are stored as parts. The batch stands for the others.
-CHILDREN_MAX: Final = 100
-
 
 class OpenRuns:
-    """Reads the parts of runs from the log."""
+    """Reads the parts of one schedule's runs from the log."""
 
-    def __init__(self, log: RemoteLog) -> None:
+    def __init__(self, log: RemoteLog, schedule: str) -> None:
         self._log = log
+        self._schedule = schedule
 
-    async def open_parts(self, run: str, known: Sequence[str]) -> tuple[str, ...]:
-        """Return a run's open parts, given those that were open earlier."""
-        found: set[str] = set()
-        waiting = list(known)
-        while waiting:
-            loaded = await call_until_answered(partial(self._log.load_unless_asleep, waiting))
-            waiting = []
-            for part in loaded:
-                if isinstance(part, str):
-                    found.add(part)
-                elif not part.ended_ms:
-                    found.add(part.begun.transaction)
-                elif part.begun.is_batch:
-                    waiting += [then for _, then in starts_of(part)]
-                    found.update(await self._left_behind(part))
-                elif part.begun.transaction == run or part.begun.called_by:
-                    waiting += [batch for start, batch in starts_of(part) if start.is_batch]
-                    waiting += await self._subflows_of(part)
-        return tuple(sorted(found))
+    async def open_parts(self, known: tuple[str, ...]) -> tuple[str, ...]:
+        """Update a run's parts. Unless none is left, the first of them is open."""
+        for start in range(0, len(known), LOOKUPS_AT_ONCE):
+            end = start + LOOKUPS_AT_ONCE
+            if found := await self._follow(known[start:end]):
+                return tuple(dict.fromkeys((*found, *known[end:])))
+        return ()
 
     async def awaited(self, parts: Sequence[str], before: str) -> StoredTransaction | None:
         """Return an open part, or an open child in place of a batch.
@@ -65,32 +52,50 @@ class OpenRuns:
         `before` is the last answer's id. It is kept while it is open, because a batch may be large.
         """
         for stored in await self._load([], [before] if before else [], is_brief=True):
-            if not stored.begun.is_batch and outcome_of_child(stored) is None:
+            if not stored.begun.is_batch and not stored.ended_ms:
                 return stored
         for stored in await self._load([], parts[:1]):
             if is_readable_batch(stored):
-                async for children in self._open_children(stored):
+                async for children in self._open_children(LoggedBatch.of(stored).awaited_keys):
                     return max(children, key=lambda child: bool(child.parked))
             return stored
         return None
 
+    async def _follow(self, known: Sequence[str]) -> list[str]:
+        """Return the open ones among these parts, and those that the ended ones have led to."""
+        still_open: set[str] = set()
+        children: list[str] = []
+        waiting = list(known)
+        while waiting:
+            loaded = await call_until_answered(partial(self._log.load_unless_asleep, waiting))
+            waiting = []
+            for part in loaded:
+                if isinstance(part, str):
+                    still_open.add(part)
+                elif not part.ended_ms:
+                    still_open.add(part.begun.transaction)
+                elif part.begun.is_batch:
+                    waiting += [then for _, then in starts_of(part)]
+                    children += await self._left_behind(part)
+                elif schedule_of_key(part.begun.key) == self._schedule or part.begun.called_by:
+                    waiting += [batch for start, batch in starts_of(part) if start.is_batch]
+                    waiting += await self._subflows_of(part)
+        new = sorted(still_open.difference(known))
+        kept = [part for part in known if part in still_open]
+        return [*new, *kept, *sorted(children, reverse=True)]
+
     async def _left_behind(self, batch: StoredTransaction) -> list[str]:
+        """Look at every child, because a batch counts a deferred one as done."""
         found: list[str] = []
-        if is_readable_batch(batch) and batch.decided and batch.decided.code:
-            async for children in self._open_children(batch):
+        if is_readable_batch(batch):
+            async for children in self._open_children(LoggedBatch.of(batch).own_keys):
                 found += [child.begun.transaction for child in children]
-                if len(found) > CHILDREN_MAX:
-                    return [batch.begun.transaction, *found[:CHILDREN_MAX]]
         return found
 
-    async def _open_children(
-        self, batch: StoredTransaction
-    ) -> AsyncIterator[list[StoredTransaction]]:
-        logged = LoggedBatch.of(batch)
-        keys = [logged.batch.keys[one] for one in logged.uncounted if one in logged.submitted]
+    async def _open_children(self, keys: Sequence[str]) -> AsyncIterator[list[StoredTransaction]]:
         for chunk in batched(keys, LOOKUPS_AT_ONCE, strict=False):
             children = await self._load(chunk, [], is_brief=True)
-            if still_open := [child for child in children if outcome_of_child(child) is None]:
+            if still_open := [child for child in children if not child.ended_ms]:
                 yield still_open
 
     async def _subflows_of(self, parent: StoredTransaction) -> list[str]:

@@ -77,7 +77,7 @@ class Scheduler:
         self._failed_ms = 0
         self._input_retry_at_s = 0.0
         self._input_pause_s = 0.0
-        self._runs = OpenRuns(log)
+        self._runs = OpenRuns(log, schedule.name)
         self._watch_new_run()
 
     def report(self) -> RunningSchedule:
@@ -186,17 +186,19 @@ class Scheduler:
         await self._move(through_ms, cause=cause)
 
     def _watch_new_run(self) -> None:
-        # Whether the last tick's run may be open, and the other transaction that keeps it open.
-        self._is_watching = self._schedule.overlap != "allow"
+        # The transaction that keeps the last tick's run open, unless that is its own.
         self._awaited: Begun | None = None
         # When to look at that run again, by the event loop's clock.
         self._watch_at_s = 0.0
         self._watch_pause_s = CHECK_S
 
     async def _watch(self) -> None:
-        """Keep the stored parts of an open run up to date, and find out which one to report."""
+        """Keep the stored parts of a run up to date, and find out which one to report.
+
+        This goes on after the run has ended, because a redrive can open it again.
+        """
         now_s = asyncio.get_running_loop().time()
-        if not self._is_watching or now_s < self._watch_at_s:
+        if self._schedule.overlap == "allow" or now_s < self._watch_at_s:
             return
         self._watch_at_s = now_s + self._watch_pause_s
         self._watch_pause_s = min(2 * self._watch_pause_s, WATCH_S_MAX)
@@ -204,7 +206,6 @@ class Scheduler:
         before = self._awaited.transaction if self._awaited else ""
         found = await self._runs.awaited(parts, before) if parts not in ((), (run,)) else None
         self._awaited = found.begun if found else None
-        self._is_watching = bool(parts)
 
     async def _overlapping(self) -> str:
         """Return the last tick's transaction if its run is open and must not overlap, else ""."""
@@ -218,13 +219,11 @@ class Scheduler:
         state = await self._move()
         if state is None or not state.transaction:
             return "", ()
-        run = state.transaction
-        known = (run,) if state.open_parts is None else state.open_parts
-        parts = await self._runs.open_parts(run, known)
-        if parts != known:
-            move = ScheduleMove(state.name, parts_of=run, open_parts=parts)
-            await call_until_answered(lambda: self._log.move_schedule(move))
-        return run, parts
+        parts = await self._runs.open_parts(state.known_parts)
+        if parts != state.known_parts:
+            move = ScheduleMove(state.name, known_parts=state.known_parts, open_parts=parts)
+            state = await call_until_answered(lambda: self._log.move_schedule(move)) or state
+        return state.transaction, state.known_parts
 
     def _was_missed(self, tick_ms: int, previous: str) -> bool:
         """Whether an outage or a pause has delayed a tick, rather than an earlier transaction."""

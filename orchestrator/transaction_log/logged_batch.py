@@ -57,6 +57,11 @@ class LoggedBatch:
         return [one for one in range(len(self.batch.keys)) if one not in self.outcomes]
 
     @property
+    def awaited_keys(self) -> list[str]:
+        """The keys that the batch has begun to start, but whose outcomes it has not counted."""
+        return [self.batch.keys[one] for one in self.uncounted if one in self.submitted]
+
+    @property
     def own_keys(self) -> list[str]:
         """The keys that the batch has begun to start, and that no other transaction had."""
         own = (one for one in self.submitted if self.outcomes.get(one) != ErrorCode.KEY_USED)

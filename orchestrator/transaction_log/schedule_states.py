@@ -12,12 +12,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.application.cron import Cron, tick_text
+from raytx.application.cron import Cron, schedule_of_key, tick_text
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, UndoneWork
 from raytx.storage.tables import LogChanges, LogTables
 from raytx.wire.log_messages import ScheduleMove, ScheduleState, SkipCause, Undone
 from raytx.wire.messages import Tick
-from raytx.wire.records import Decided
+from raytx.wire.records import Begun, Decided
 
 _NAME: Final = "schedules"
 
@@ -85,7 +85,7 @@ class ScheduleStates:
                 outcome="",
                 open_parts=None,
             )
-        if move.parts_of and move.parts_of == state.transaction:
+        if move.known_parts and move.known_parts == state.known_parts:
             state = replace(state, open_parts=move.open_parts)
         state = replace(
             state,
@@ -99,6 +99,12 @@ class ScheduleStates:
         if (name := self.undecided.get(decided.transaction)) is not None:
             state = replace(self.by_name[name], outcome=decided.code or "COMMITTED")
             self._set(self.by_name | {name: state})
+
+    def on_redriven(self, attempt: Begun) -> None:
+        """Let the new attempt of any of a schedule's runs hold up its next tick."""
+        if (state := self.by_name.get(schedule_of_key(attempt.key))) is not None:
+            state = replace(state, open_parts=(attempt.transaction, *state.known_parts))
+            self._set(self.by_name | {state.name: state})
 
     def save(self, changes: LogChanges) -> None:
         if self.by_name is not self._saved:

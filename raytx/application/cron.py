@@ -18,6 +18,7 @@ MINUTE_MS: Final = 60_000
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MS: Final = timedelta(milliseconds=1)
 _TERM: Final = re.compile(r"(?:\*|(\w+)(?:-(\w+))?)(?:/([0-9]{1,9}))?", re.ASCII)
+_TICK_KEY: Final = re.compile(r"(\w+)/\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d{3})?Z", re.ASCII)
 
 
 class CronError(ValueError):
@@ -196,6 +197,12 @@ def tick_text(tick_ms: int) -> str:
     """Return a tick's time as its key has it."""
     fraction = f".{tick_ms % 1_000:03}" if tick_ms % 1_000 else ""
     return f"{_EPOCH + tick_ms * _MS:%Y-%m-%dT%H:%M:%S}{fraction}Z"
+
+
+def schedule_of_key(key: str) -> str:
+    """Return the name of the schedule that would give this key to a tick, or ""."""
+    found = _TICK_KEY.fullmatch(key)
+    return found[1] if found else ""
 
 
 def _in_ms(at: datetime) -> int:

@@ -253,6 +253,13 @@ class ScheduleState(Wire, frozen=True):
     # What last kept that tick open for `overlap` (see `open_runs`); None until that is known.
     open_parts: tuple[str, ...] | None = None
 
+    @property
+    def known_parts(self) -> tuple[str, ...]:
+        """The transactions from which to look for the parts that are open now."""
+        if self.open_parts is not None:
+            return self.open_parts
+        return (self.transaction,) if self.transaction else ()
+
 
 class SkipCause(IntEnum):
     """Why a schedule has dropped ticks. Earlier releases stored no cause."""
@@ -281,8 +288,9 @@ class ScheduleMove(Wire, frozen=True):
     # Whether a schedule that is ahead of the log's clock first returns to the present.
     rewinds: bool = False
     cause: SkipCause = SkipCause.UNKNOWN
-    # The new `ScheduleState.open_parts`, which apply only if the last tick has this transaction.
-    parts_of: str = ""
+    # The new `ScheduleState.open_parts`. They apply only if the state still has these
+    # `known_parts`, because a tick or a redrive may have changed those.
+    known_parts: tuple[str, ...] = ()
     open_parts: tuple[str, ...] = ()
 
 

@@ -93,9 +93,9 @@ def test_a_run_is_open_while_its_batch_or_children_have_yet_to_start() -> None:
             assert minutes(cluster) == [1]
 
 
-@pytest.mark.parametrize("stored_max", [1, 100])
-def test_the_children_of_a_cancelled_batch_keep_the_run_open(stored_max, monkeypatch) -> None:
-    monkeypatch.setattr("raytx.orchestrator.shard.open_runs.CHILDREN_MAX", stored_max)
+@pytest.mark.parametrize("at_once", [1, 100])
+def test_the_children_of_a_cancelled_batch_keep_the_run_open(at_once, monkeypatch) -> None:
+    monkeypatch.setattr("raytx.orchestrator.shard.open_runs.LOOKUPS_AT_ONCE", at_once)
     with every_minute(renew("run", batch=[other("early", waits=True), WAITER])) as cluster:
         cluster.run_for(40_000)
         for key in ("run/all/batch", "early", "waiter"):
@@ -118,6 +118,22 @@ def test_a_child_keeps_a_run_open_that_has_expired(is_cancelled) -> None:
         cluster.run_for(120_000)
         assert minutes(cluster) == [1]
         assert "kept open by 'waiter'" in status_line(cluster)
+
+
+def test_the_last_of_many_children_keeps_a_run_open_after_its_batch_has_expired() -> None:
+    children = [other(f"child/{number}", waits=True) for number in range(105)]
+    retention_ms = in_ms(timedelta(minutes=1))
+    with every_minute(renew("run", batch=children), retention_ms=retention_ms) as cluster:
+        cluster.run_for(40_000)
+        cluster.cancel("run/all/batch")
+        cluster.run_for(300_000)
+        assert cluster.stored("run/all/batch") is None
+        *others, last = sorted(cluster.begun("other"), key=lambda child: child.transaction)
+        for child in others:
+            cluster.cancel(child.key)
+        cluster.run_for(70_000)
+        assert minutes(cluster) == [1]
+        assert f"kept open by {last.key!r}" in status_line(cluster)
 
 
 def test_the_warning_about_a_queue_names_a_parked_child(monkeypatch) -> None:
