@@ -7,6 +7,7 @@ import asyncio
 import threading
 from contextlib import suppress
 from functools import cache, partial, wraps
+from string.templatelib import Template
 from typing import Any, Final
 
 from asgiref.sync import SyncToAsync
@@ -117,7 +118,7 @@ def _read(loan: Loan, cursor: Any, execute: Any, sql: Any, *values: Any) -> Any:
     result = execute(sql, *values)
     used = cursor.db.connection
     alias = cursor.db.alias
-    text = sql.as_string(used) if hasattr(sql, "as_string") else text_of(sql)
+    text = _runnable_text(sql, used)
     if not _must_stay_inside(loan):
         check_read(loan, used, text, values[0])
         return result
@@ -150,3 +151,12 @@ def _allow_only_queries(loan: Loan, text: str, *, changes: bool) -> None:
             loan.refuse(_ELSEWHERE.format("write or lock outside the flow"))
         if loan.link.rows(_LOCKS_OUT_READERS):
             loan.refuse(_ELSEWHERE.format("risk waiting for a table that the flow has locked"))
+
+
+def _runnable_text(sql: Any, connection: Any) -> str:
+    """Unlike `text_of`, keep a query object's values, so that the query can be repeated."""
+    if isinstance(sql, Template):
+        from psycopg.sql import as_string  # noqa: PLC0415 - only psycopg 3.3 runs template strings
+
+        return as_string(sql, connection)
+    return sql.as_string(connection) if hasattr(sql, "as_string") else text_of(sql)

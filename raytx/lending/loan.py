@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
+from string.templatelib import Template
 from typing import Any, Final, NoReturn
 
 from ..hazards.rules import Hazard, tagged
@@ -23,7 +24,7 @@ from .savepoints.app_savepoints import Borrower, SharedSavepoints
 from .savepoints.constraints import Deferrables
 from .settings.session_state import KEEP_LOCKS, Mentions, only_reads
 from .settings.shared_settings import SharedSettings
-from .statements import Effect, text_of
+from .statements import Effect, statement_in, text_of
 
 LOAN: Final[ContextVar[Loan | None]] = ContextVar("raytx_loan", default=None)
 HAS_RETURNED: Final = (
@@ -59,10 +60,11 @@ _LATE_LOCK: Final = (
     "snapshot: {}"
 )
 _UNNAMED_LEVEL: Final = (
-    "a statement takes a lock, itself or through a function or trigger. At the default level, a "
-    "step reads the data from before its locks. Set the service's transaction_isolation to "
-    '"READ COMMITTED" if other programs write these rows, and otherwise to "SERIALIZABLE". At '
-    '"READ COMMITTED", all its handlers must lock each row on which they base a decision'
+    "a statement takes a lock, itself or through a function or trigger, or raytx cannot read its "
+    "text. At the default level, a step reads the data from before its locks. Set the service's "
+    'transaction_isolation to "READ COMMITTED" if other programs write these rows, and otherwise '
+    'to "SERIALIZABLE". At "READ COMMITTED", all its handlers must lock each row on which they '
+    "base a decision"
 )
 
 
@@ -254,9 +256,9 @@ class Loan:
         self, borrower: Borrower | None, method: Callable[..., T], /, *values: Any, **options: Any
     ) -> T:
         """Call a cursor's method that sends one of the app's statements."""
-        statement = values[0] if values else options.get("query")
+        statement = statement_in(values, options)
         text = text_of(statement)
-        parameters = values[1:]
+        parameters = statement.values if isinstance(statement, Template) else values[1:]
         effects = self.mentioned.note(statement, parameters)
         if Effect.PREPARES in effects:
             self.refuse_two_phase()

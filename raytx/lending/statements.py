@@ -5,8 +5,10 @@ SQL, refuse that SQL instead of teaching them more grammar.
 """
 
 import re
+from collections.abc import Mapping, Sequence
 from enum import Flag, auto
 from functools import lru_cache
+from string.templatelib import Interpolation, Template
 from typing import Any, Final
 
 
@@ -32,6 +34,10 @@ class Effect(Flag):
 
 
 _CACHED_CHARS_MAX: Final = 2_000
+# The text that stands for an unreadable statement or part. It counts as a write and as a lock.
+_UNREADABLE: Final = " unknown pg_advisory_lock "
+# The text that stands for a value, whose content is no SQL.
+_VALUE: Final = " x "
 _NO_CODE: Final = re.compile(r"""'[^']*'|("[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
 _ADVISORY: Final = re.compile(r"pg_(?:try_)?advisory_", re.IGNORECASE)
 _CALL: Final = re.compile(r'(\w+)"?\s*\(')
@@ -68,12 +74,20 @@ _SESSION_NAME: Final = re.compile(rf"{_START}(?:set|reset) (?:session )?(?!{_NO_
 
 
 def text_of(statement: object) -> str:
-    """Return the SQL of any driver's statement. Anything unknown counts as a write."""
+    """Return the SQL of any driver's statement. An unreadable one counts as a write and a lock."""
     if isinstance(statement, str):
         return statement
     if isinstance(statement, bytes):
         return statement.decode(errors="replace")
+    if statement is None:
+        # The driver sends a statement of its own, as for a savepoint, and that takes no lock.
+        return "unknown"
     return _text_of_part(statement)
+
+
+def statement_in(values: Sequence[object], options: Mapping[str, object]) -> object:
+    """Return the statement among the arguments of a cursor's method."""
+    return values[0] if values else options.get("query", options.get("statement"))
 
 
 def effects_of(text: str, parameters: object = None) -> Effect:
@@ -112,10 +126,15 @@ def session_names(text: str) -> set[str]:
 
 
 def _text_of_part(part: Any) -> str:
-    """Spell out an object of `psycopg.sql` or `psycopg2.sql`, without a connection or values."""
+    """Spell out a template string, or an object of `psycopg.sql` or `psycopg2.sql`.
+
+    This needs no connection, and leaves out the values.
+    """
+    if isinstance(part, Template):
+        return "".join(one if isinstance(one, str) else _text_of_field(one) for one in part)
     kinds = {kind.__name__ for kind in type(part).__mro__}
     if "Composable" not in kinds:
-        return "unknown"
+        return _UNREADABLE
     if "Composed" in kinds:
         return "".join(map(_text_of_part, part))
     if "SQL" in kinds:
@@ -124,7 +143,14 @@ def _text_of_part(part: Any) -> str:
         # Only the `repr` shows the names in every version of both drivers.
         _, *names = re.findall(r"\w+", repr(part))
         return ".".join(f'"{name}"' for name in names)
-    return " x "
+    return _VALUE if kinds & {"Literal", "Placeholder"} else _UNREADABLE
+
+
+def _text_of_field(field: Interpolation[object]) -> str:
+    """In psycopg's template strings, the format `q` inserts SQL, and `i` an identifier."""
+    if field.format_spec == "i" and isinstance(field.value, str):
+        return '"{}"'.format(field.value.replace('"', '""'))
+    return _text_of_part(field.value) if field.format_spec in ("q", "i") else _VALUE
 
 
 def _read(text: str) -> tuple[Effect, tuple[str, ...]]:

@@ -305,3 +305,13 @@ def test_a_django_thread_outside_the_flow_may_read_only_unchanged_rows(site_of):
     site = site_of("django wsgi")
     assert_refused(site, site.attempt(lambda _: work("a")), "the flow's writes")
     assert site.attempt(lambda _: work("b"))["outcome"] == "prepared"
+
+
+def test_a_read_in_a_template_string_sees_the_flows_write(site_of):
+    def work(_):
+        name = "a%"
+        site.execute(note("a"), note("b"))
+        return on_replica(site, t"SELECT count(*) FROM {'notes':i} WHERE name LIKE {name}")
+
+    site = site_of("django wsgi")
+    assert site.run(work) == 1

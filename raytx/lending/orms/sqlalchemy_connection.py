@@ -13,7 +13,7 @@ from ..drivers.psycopg_names import TransactionStatus
 from ..loan import Loan
 from ..savepoints.app_savepoints import Borrower
 from ..savepoints.own_sql import ISOLATION_LEVELS, MUST_NOT_END
-from ..statements import Effect, effects_of, text_of
+from ..statements import Effect, effects_of, statement_in, text_of
 
 # The properties of a transaction, which the drivers set by an attribute or by a `set_` method.
 _PROPERTIES: Final = ("autocommit", "isolation_level", "read_only", "readonly", "deferrable")
@@ -197,7 +197,7 @@ class LentConnection(Proxy):
     ) -> Any:
         loan = self.loan
         borrower = self.borrower
-        text = text_of(values[0] if values else None)
+        text = text_of(statement_in(values, options))
         effects = loan.effects_of(text)
         if self._only_reads and Effect.WRITES in effects and Effect.NESTS not in effects:
             loan.refuse(_OTHER_DATABASE)

@@ -110,20 +110,20 @@ class Mentions:
         return effects
 
     def note(self, statement: object, parameters: object = None) -> Effect:
-        text = (statement if isinstance(statement, str) else repr(statement)).lower()
+        sql = text_of(statement)
+        # Only the `repr` of a query object shows its values, which may name settings.
+        text = (sql if isinstance(statement, str) else f"{sql} {statement!r}").lower()
         self.deallocates |= "deallocate" in text
         if "set" in text:
             self.sets_constraints |= bool(_SET_CONSTRAINTS.search(text))
             if _SETTING.search(text) or not isinstance(statement, str):
                 self.names |= set(_CUSTOM_NAME.findall(f"{text} {parameters!r}".lower()))
-        effects = self.effects_of(text_of(statement), parameters)
+        effects = self.effects_of(sql, parameters)
         self.has_locks |= Effect.LOCKS_ADVISORY in effects
         self.fired = set()
         if self.sets_constraints and Effect.FIRES_TRIGGERS not in effects:
             called = calls_in(text) & self._fired_by.keys() if self._fired_by else ()
-            self.fired = fired_names(text_of(statement)).union(
-                *(self._fired_by[name] for name in called)
-            )
+            self.fired = fired_names(sql).union(*(self._fired_by[name] for name in called))
         return effects | Effect.FIRES_TRIGGERS if self.fired else effects
 
     def note_schema(self, link: Link) -> None:

@@ -10,6 +10,12 @@ from hazard_modes import check_refusal
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.hazards.rules import HazardRules
 
+
+class Unreadable(composed.Composable):
+    def as_bytes(self, context=None):
+        return self._obj.encode()
+
+
 STORED_CODE = """
 CREATE TABLE guarded (name text);
 CREATE TABLE travel_advisory_levels (level int);
@@ -36,6 +42,13 @@ LOCKS = [
     composed.SQL("SELECT FROM notes FOR {}").format(composed.SQL("SHARE")),
     composed.SQL("SELECT {}()").format(composed.Identifier("take")),
     composed.SQL("INSERT INTO {} VALUES ('a')").format(composed.Identifier("public", "guarded")),
+    t"SELECT FROM notes WHERE name = {'a'} FOR UPDATE",
+    t"SELECT FROM {'notes':i} {t'FOR {composed.SQL("SHARE"):q}':q}",
+    t"SELECT pg_advisory_xact_lock({7:l})",
+    t"SELECT {'take':i}()",
+    t"INSERT INTO {composed.Identifier('public', 'guarded'):i} VALUES ({'a'})",
+    Unreadable("SELECT FROM notes FOR UPDATE"),
+    composed.SQL("SELECT FROM notes {}").format(Unreadable("FOR UPDATE")),
     "SELECT take()",
     "SELECT outer_take()",
     "INSERT INTO guarded VALUES ('a')",
@@ -93,6 +106,27 @@ def test_the_lock_of_an_orm_fails_too(steps_at, kind):
     )
 
 
+def copy(db, query):
+    with db.cursor().copy(f"COPY ({query}) TO STDOUT") as rows:
+        return list(rows)
+
+
+@pytest.mark.parametrize(
+    "send",
+    [
+        copy,
+        lambda db, query: list(db.cursor().stream(query)),
+        lambda db, query: db.cursor().execute(query=query),
+    ],
+    ids=["copy", "stream", "keyword"],
+)
+def test_each_method_of_a_cursor_shows_its_statement(steps_at, send):
+    steps = steps_at(None)
+    check_asks_for_level(steps.attempt(lambda db: send(db, "SELECT FROM notes FOR UPDATE")))
+    steps.abort()
+    steps.run(lambda db: send(db, "SELECT name FROM notes"))
+
+
 def test_a_handler_cannot_catch_the_refusal(steps_at):
     def work(db):
         with pytest.raises(Exception, match="transaction_isolation"):
@@ -107,6 +141,7 @@ def test_statements_without_a_lock_need_no_level(steps_at):
         "SELECT FROM travel_advisory_levels",
         composed.SQL("SELECT {}").format(composed.Literal("SQL('for update')")),
         "INSERT INTO notes VALUES ('a') ON CONFLICT (name) DO UPDATE SET parent = NULL",
+        t"SELECT {'for update'}::text, {'for share':l} FROM {'notes':i}",
         "UPDATE notes SET parent = name",
     ]
     steps = steps_at(None)

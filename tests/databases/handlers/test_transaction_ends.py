@@ -206,6 +206,10 @@ def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
         db.commit()
         db.execute(NOTE("c"))
         db.commit()
+        db.execute(t"SELECT set_config({'my.tenant'}, {'T'}, {False})")
+        db.commit()
+        db.execute(NOTE("d"))
+        db.commit()
 
     (service := Plain(url)).settings_outlast_commits = False
     steps = steps_of(service)
@@ -213,7 +217,7 @@ def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
     with psycopg.connect(url) as plain:
         rows = steps.commit()
         work(plain)
-    assert rows == steps.take_notes() == ["aX", "b", "cZ"]
+    assert rows == steps.take_notes() == ["aX", "b", "cZ", "dT"]
 
 
 @pytest.mark.parametrize("driver", DRIVERS[::3])

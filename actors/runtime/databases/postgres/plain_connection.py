@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
+from types import MethodType
 from typing import Any
 
 import psycopg
@@ -115,11 +116,9 @@ def watched(kind: Any) -> Any:
 
     def through_loan(name: str) -> Callable[..., Any]:
         def method(cursor: Any, /, *values: Any, **options: Any) -> Any:
-            own = partial(getattr(kind, name), cursor, *values, **options)
+            own = MethodType(getattr(kind, name), cursor)
             send = getattr(cursor.connection, "raytx_send", None)
-            # The other two methods return before their statement has run.
-            shown = values if name.startswith("execute") else ()
-            return send(lambda *_: own(), *shown) if send else own()
+            return send(own, *values, **options) if send else own(*values, **options)
 
         return method
 
