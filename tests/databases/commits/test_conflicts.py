@@ -70,6 +70,11 @@ def repeat_key(db):
     db.execute("INSERT INTO tags VALUES ('twin'), ('twin')")
 
 
+def violate_restriction(db):
+    """PostgreSQL 18 reports `ON DELETE RESTRICT` with this state, and earlier ones with 23503."""
+    db.execute("DO 'BEGIN RAISE restrict_violation; END'")
+
+
 def violate_check(db):
     db.execute("INSERT INTO tags VALUES ('')")
 
@@ -104,6 +109,7 @@ def test_a_key_that_is_newer_than_the_snapshot_aborts_no_order(server, tmp_path,
     [
         (repeat_key, "SERIALIZABLE", 2),
         (repeat_key, "READ COMMITTED", 1),
+        (violate_restriction, "SERIALIZABLE", 2),
         (violate_check, "SERIALIZABLE", 1),
     ],
 )

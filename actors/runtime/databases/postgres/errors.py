@@ -18,6 +18,8 @@ _BY_FUNCTION: Final = (
 )
 _CAUSES: Final = {"40001": FailureCause.STALE, "40P01": FailureCause.CONFLICT}
 _CASES: Final = {
+    # PostgreSQL 18 reports `ON DELETE RESTRICT` with this state, and earlier versions with 23503.
+    "23001": SpecialCase.KEY,
     "23503": SpecialCase.KEY,
     "23505": SpecialCase.KEY,
     "23P01": SpecialCase.KEY,
