@@ -16,6 +16,7 @@ from raytx.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.limits import EVENT_BYTES_MAX, ITEM_CHARS_MAX, clipped, has_control_characters
 from raytx.values.boxes import model_for, unboxed
 from raytx.values.codec import codec_of
+from raytx.values.generics import with_type_arguments
 from raytx.values.readers import encoded_reader, misfit
 from raytx.values.schemas import why_unreadable
 
@@ -73,6 +74,7 @@ class Event[BodyT]:
     def _encoded(self, validate: Callable[[Any], BaseModel], given: Any) -> bytes:
         run = fresh_context().run
         try:
+            given = run(with_type_arguments, self.body_model, given)
             payload, _ = run(
                 codec_of(self.body_model).encode, run(validate, given), sorts_numbers=True
             )

@@ -10,6 +10,7 @@ from raytx.app_code.user_code import location_of
 from raytx.definitions.no_result import NoResult
 from raytx.values.boxes import Box, unboxed
 from raytx.values.codec import Codec
+from raytx.values.generics import has_type_arguments, with_type_arguments
 from raytx.values.parameters import Parameters
 from raytx.values.readers import describe
 
@@ -17,19 +18,19 @@ Handler = Callable[..., Any]
 
 
 def adapted(handler: Handler, result: type[BaseModel] | None, *, is_async: bool = False) -> Handler:
-    """Return a handler that unboxes its arguments and, if `result` is a box, fills it."""
-    box = result if result is not None and issubclass(result, Box) else None
+    """Return a handler that unboxes its arguments and converts its result to that model."""
+    is_boxed = result is not None and issubclass(result, Box)
 
     def packed(value: Any) -> Any:
-        if box is None or isinstance(value, NoResult):
+        if result is None or isinstance(value, NoResult):
             return value
         try:
-            return box.model_validate(value)
+            return result.model_validate(value) if is_boxed else with_type_arguments(result, value)
         except ValidationError as error:
             got = "None" if value is None else f"a {type(value).__name__}"
             raise TypeError(
                 f"{handler.__name__} returned {got}, but its annotation says "
-                f"{box.__name__}: {describe(error)}{location_of(handler)}"
+                f"{result.__name__}: {describe(error)}{location_of(handler)}"
             ) from None
 
     def call(*arguments: Any) -> Any:
@@ -62,6 +63,10 @@ def without_request(handler: Handler) -> Handler:
         return handler(first, *others)
 
     return call
+
+
+def needs_adapter(request: type[BaseModel], result: type[BaseModel]) -> bool:
+    return has_box(request, result) or has_type_arguments(result)
 
 
 def has_box(*models: type[BaseModel]) -> bool:

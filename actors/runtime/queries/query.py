@@ -12,7 +12,7 @@ from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers import binding
 from raytx.actors.runtime.handlers.invocation import describe_raised
 from raytx.actors.runtime.handlers.operation import Refused
-from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box, spread
+from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box, needs_adapter, spread
 from raytx.app_code import user_code
 from raytx.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.limits import RESULT_BYTES_MAX, clipped
@@ -145,7 +145,7 @@ def bind_queries(service: object) -> Queries:
             run = getattr(service, f"query_{name}")
             if request.model is NoRequest:
                 run = _without_request(run)
-            if has_box(request.model, answer):
+            if needs_adapter(request.model, answer):
                 run = adapted(spread(run, request), answer)
             if binding.is_provider_query(cls, f"query_{name}"):
                 run = _advising_a_flow(run, cls, name)
