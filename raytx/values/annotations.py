@@ -1,10 +1,11 @@
 """Reads the signatures and annotations of an app's functions."""
 
 import inspect
+import re
 import sys
 import types
 import typing
-from annotationlib import Format
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +13,9 @@ import typing_extensions
 
 # An app may have made its alias with either class.
 _ALIASES = typing.TypeAliasType, typing_extensions.TypeAliasType
+# Python puts such a reference in the place of an undefined name. Unlike a quoted name, it has an
+# owner.
+_UNDEFINED = re.compile(r"ForwardRef\(('[^']*'|\"[^\"]*\")[^()]*owner=")
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
@@ -19,6 +23,33 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     return inspect.signature(
         function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
     )
+
+
+def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return a function's annotations, with a `ForwardRef` for each undefined name."""
+    return get_annotations(function, format=Format.FORWARDREF)
+
+
+def type_of(function: Callable[..., Any], name: str, *, include_extras: bool = False) -> Any:
+    """Resolve the annotation of one parameter, or of "return"; None if there is no annotation.
+
+    Raises:
+        NameError: this annotation has an undefined name. The function's other annotations may.
+    """
+    given = annotations_of(function)
+    if name not in given:
+        return None
+    holder = types.SimpleNamespace(
+        __annotations__={name: given[name]}, __type_params__=function.__type_params__
+    )
+    names = getattr(inspect.unwrap(function), "__globals__", {})
+    exact = typing.get_type_hints(holder, names, include_extras=True)[name]
+    # `typing` overlooks an undefined name in a constraint or a `Literal`, and pydantic would
+    # ignore that constraint.
+    if undefined := _UNDEFINED.search(repr(exact)):
+        raise NameError(f"{undefined[1]} is not defined")
+    found = exact if include_extras else typing.get_type_hints(holder, names)[name]
+    return without_aliases(found, include_extras=include_extras)
 
 
 def resolved(annotation: Any, names: dict[str, Any], *, include_extras: bool = False) -> Any:

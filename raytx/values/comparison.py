@@ -8,11 +8,12 @@ from datetime import datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
-from inspect import getattr_static, isdatadescriptor, ismemberdescriptor, signature
+from inspect import getattr_static, isdatadescriptor, ismemberdescriptor
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
+from raytx.values.annotations import signature_of
 from raytx.values.plain import SCALARS, encode_in_order, field_name, to_plain
 from raytx.values.value_types import is_kept, packed_natively
 
@@ -255,7 +256,7 @@ def _has_init_var(kind: type) -> bool:
     for name, field in getattr(kind, "__pydantic_fields__", {}).items():
         if name in names:
             names |= {field.alias, str(field.validation_alias)}
-    return not signature(kind).parameters.keys() <= names
+    return not signature_of(kind).parameters.keys() <= names
 
 
 def _attributes_of(value: Any) -> dict[str, Any]:

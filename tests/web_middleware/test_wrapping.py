@@ -409,3 +409,13 @@ def test_an_old_sqlalchemy_is_named(monkeypatch):
     monkeypatch.setattr(sa, "__version__", "1.4.54")
     with pytest.raises(ImportError, match=r"needs SQLAlchemy 2, but 1\.4\.54"):
         Join(flask.Flask("shop"), engine=lambda: None, secret=SECRET)
+
+
+def test_an_app_may_have_annotations_that_only_type_checkers_know(site_of):
+    def app(environ: WSGIEnvironment, start_response: StartResponse):  # noqa: F821
+        start_response("204 No Content", [])
+        return []
+
+    joined = Join(app, engine=site_of("flask psycopg2").engine, secret=SECRET)
+    with httpx2.Client(transport=httpx2.WSGITransport(joined)) as http:
+        assert http.get("http://shop/").status_code == 204

@@ -3,6 +3,7 @@
 # ruff: noqa: PLC0415 - an app has only one of the ORMs
 
 import inspect
+from annotationlib import Format
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -140,7 +141,9 @@ def _is_asgi(app: Any) -> bool:
         return True
     # An ASGI app may also be a plain function that returns a coroutine.
     try:
-        inspect.signature(app).bind("environ", "start_response")
+        inspect.signature(app, annotation_format=Format.FORWARDREF).bind(
+            "environ", "start_response"
+        )
     except TypeError:
         return True
     return False

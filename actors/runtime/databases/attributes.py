@@ -6,12 +6,13 @@ counts as unset.
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from inspect import isfunction, signature
+from inspect import isfunction
 from typing import Any, Final
 
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.lending.savepoints.own_sql import ISOLATION_LEVELS
+from raytx.values.annotations import signature_of
 
 QUERIES_MAX: Final = 4
 WORKERS_MAX: Final = 64
@@ -82,7 +83,7 @@ def value_of(given: Any) -> Any:
     # A function without parameters becomes a method if it is assigned in the class body.
     function = getattr(given, "__func__", given)
     is_plain = isfunction(getattr(function, "__wrapped__", function))
-    return function() if is_plain and not signature(function).parameters else given()
+    return function() if is_plain and not signature_of(function).parameters else given()
 
 
 def is_code(code: object) -> bool:

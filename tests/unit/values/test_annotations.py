@@ -6,7 +6,9 @@ import pytest
 from pydantic import BaseModel
 from typing_extensions import TypeAliasType
 
-from raytx import App, DefiniteError, Flow, NotYet, Refused, Service, State, Tx
+from raytx import App, DatabaseService, DefiniteError, Flow, NotYet, Refused, Service, State, Tx
+from raytx.actors.runtime.databases.attributes import value_of
+from raytx.deploy.in_process.loaded_code import digest_of_loaded
 from raytx.testing import given
 
 T = TypeVar("T")
@@ -56,6 +58,10 @@ def test_a_type_alias_is_resolved_to_its_value(returns):
 
 
 DEFERRED = """
+from typing import Annotated, Literal
+
+from pydantic import Field
+
 from raytx import Call, Flow, Service, State, Step
 
 async def run(tx: OnlyForTypeCheckers, item: Item) -> {returns}: ...
@@ -78,7 +84,7 @@ flow = Flow(name="send", input=Item, run=run, services=[mail])
 
 
 def define(**annotations):
-    names = {"Item": Item, "__name__": __name__}
+    names = {"Item": Item, "Page": Page, "__name__": __name__}
     exec(DEFERRED.format(**annotations), names)
     return names
 
@@ -93,3 +99,98 @@ def test_only_the_annotations_that_raytx_needs_must_be_defined():
 def test_a_required_but_undefined_annotation_is_named(returns, takes):
     with pytest.raises(DefiniteError, match=r"cannot be resolved .*'Missing' is not defined"):
         define(returns=returns, takes=takes)
+
+
+UNNEEDED = """
+from dataclasses import dataclass
+
+import raytx
+from raytx import App, Flow, Service
+
+@dataclass
+class Receipt:
+    id: str
+
+    def __init__(self, id: str, printer: Missing | None = None) -> None:
+        self.id = id
+        self._printer = printer
+
+class Order(Item):
+    def printed(self, printer: Missing) -> raytx.missing: ...
+
+def receipt_of(order: Missing[int]) -> Missing:
+    return Receipt(order.id)
+
+class Desk(Service):
+    name = "desk"
+
+    def __init__(self, printer: Missing | None = None) -> None:
+        super().__init__()
+
+    async def ask_book(self, order: Order) -> Missing: ...
+
+    def prepare_book(self: Missing, state: Missing, order: Order, answer: Missing) -> Receipt:
+        return receipt_of(order)
+
+    def commit_book(self, state: Missing, order: Order, result: Receipt) -> Missing: ...
+
+    def rollback_book(self, state: Missing, result: Receipt, reason: Missing) -> None: ...
+
+    async def perform_send(self, call: Call, to: str, copies: int) -> None: ...
+
+    def query_count(self, state: State, day: int) -> int:
+        return 0
+
+desk = Desk()
+
+@Flow.define(services=[desk])
+async def book(tx: Missing, order: Order) -> str:
+    receipt = await tx.step(desk.prepare_book, order)
+    await tx.step(desk.perform_send, order.id, 1)
+    return receipt.id
+
+app = App(flows=[book])
+"""
+
+
+def test_an_app_runs_without_the_annotations_that_raytx_does_not_need():
+    names = {"Item": Item, "__name__": __name__}
+    exec(UNNEEDED, names)
+    assert not names["desk"].bound_queries.misfits
+    assert digest_of_loaded(names["app"])
+    assert given(names["app"]).submitted("book", {"id": "1A"}).run().value() == "1A"
+
+
+@pytest.mark.parametrize(
+    "takes",
+    [
+        "Missing | None",
+        "Annotated[int, Missing(0)]",
+        "Annotated[int, Field(gt=Missing)]",
+        "Literal[Missing.RED]",
+        "Page[Missing]",
+    ],
+)
+def test_no_part_of_a_required_annotation_may_be_undefined(takes):
+    with pytest.raises(DefiniteError, match=r"perform_send .*Missing.* the type of `request`"):
+        define(returns="None", takes=takes)
+
+
+def test_a_database_needs_only_the_annotation_of_its_handlers_connection():
+    def url() -> Missing:  # noqa: F821
+        return "postgresql:///shop"
+
+    class Store(DatabaseService):
+        name = "store"
+
+        def count(self, db: Missing) -> Missing: ...  # noqa: F821
+
+        def transact_take(self, db, sku: str) -> None: ...
+
+    class Unclear(Store):
+        def transact_take(self, db: Missing, sku: str) -> None: ...  # noqa: F821
+
+    assert value_of(url) == url()
+    assert "take" in Store(url()).bound
+    with pytest.raises(DefiniteError, match=r"transact_take .*'Missing'.* the type of `db`"):
+        Unclear(url())

@@ -11,7 +11,7 @@ from typing import Any, Final
 from raytx.actors.runtime.databases.dialect import dialect_of
 from raytx.actors.runtime.handlers.binding import HANDLER, definition_error
 from raytx.definitions.service_kind import ServiceKind
-from raytx.values.annotations import resolved, without_aliases
+from raytx.values.annotations import resolved, signature_of, without_aliases
 
 TIMEOUT_MS_MAX: Final = 3_600_000
 _UNSPECIFIED: Final = (object, Any, inspect.Parameter.empty)
@@ -93,7 +93,7 @@ def _with_sqlalchemy(method: Callable[..., Any], kind: type | None) -> Callable[
 
 def class_of_connection(method: Callable[..., Any]) -> type:
     """Return the class that annotates a method's first parameter after `self`, or `object`."""
-    for parameter in list(inspect.signature(method).parameters.values())[1:2]:
+    for parameter in list(signature_of(method).parameters.values())[1:2]:
         try:
             kind = without_aliases(
                 resolved(parameter.annotation, inspect.unwrap(method).__globals__)
