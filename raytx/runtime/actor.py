@@ -57,7 +57,8 @@ class Process:
     """The process that an actor runs in. Simulations supply one with a fake clock and disk."""
 
     # Python's default suits small programs, and would trigger hundreds of collections per second.
-    new_objects_max = 100_000
+    # None keeps that default.
+    new_objects_max: int | None = 100_000
 
     def __init__(self) -> None:
         self.monotonic_s: Callable[[], float] = time.monotonic
@@ -132,7 +133,7 @@ class Process:
         self.start_serving()
 
     def start_serving(self) -> None:
-        collect_garbage_rarely(self.new_objects_max)
+        tune_garbage_collector(self.new_objects_max)
 
     def end(self, error: BaseException) -> NoReturn:  # noqa: ARG002 - a simulation reports it
         """Exit the process at once because of an error."""
@@ -302,11 +303,12 @@ class Actor:
         log_event("crashed", level="ERROR", message=message)
 
 
-def collect_garbage_rarely(new_objects_max: int = Process.new_objects_max) -> None:
+def tune_garbage_collector(new_objects_max: int | None = Process.new_objects_max) -> None:
     """Exclude all existing objects from garbage collection, and collect new ones rarely.
 
-    The actors' code creates almost no reference cycles.
+    The actors' code creates almost no reference cycles. With None, Python's thresholds stay.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(new_objects_max, *_OLDER_THRESHOLDS)
+    if new_objects_max is not None:
+        gc.set_threshold(new_objects_max, *_OLDER_THRESHOLDS)

@@ -16,6 +16,7 @@ from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
+from raytx.actors.runtime.service_kinds import leaves_reference_cycles, operations_of
 from raytx.app_code.import_path import CODE_PATH, import_path, join_paths, named_import_path
 from raytx.application.app import App, load_app, not_importable
 from raytx.definitions.settings import Settings
@@ -33,7 +34,7 @@ from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.start_stop import Listening, end_restarts
 from raytx.deploy.supervisor.endings import EXIT_FAILED, Stopped, report_failure, stop_on_signals
 from raytx.errors import RaytxError, unreachable_error
-from raytx.runtime.actor import collect_garbage_rarely
+from raytx.runtime.actor import Process, tune_garbage_collector
 from raytx.storage.place import Definitions, DeploymentRecord, Place
 from raytx.telemetry.error_reports import ErrorReports
 from raytx.telemetry.event_log import SUPERVISOR, ProcessSink, configure_logging, log_event
@@ -104,14 +105,15 @@ def _load_code(
         with closing(CodeCopier(place.path, app_path, named_import_path())) as copying:
             code = copying.wait()
     os.environ[CODE_PATH] = join_paths(entries_of(place.path, code))
-    load_app(app_path)
+    services = load_app(app_path).by_service.values()
     if Stopped.was_raised:
         raise Stopped
     # The import may have replaced the handlers of the stop signals, and those of loguru.
     _hear_signals(command)
     configure_logging(SUPERVISOR, place.path, settings.log_level, link=command.output)
     guard_process(settings.stuck_after_ms, command.stderr)
-    collect_garbage_rarely()
+    has_cycles = any(leaves_reference_cycles(one, operations_of(one)) for one in services)
+    tune_garbage_collector(None if has_cycles else Process.new_objects_max)
     return code
 
 

@@ -1,6 +1,6 @@
 """An actor's recurring work leaves no reference cycles behind.
 
-Only the garbage collector frees cycles, and serving processes rarely run it
+Only the garbage collector frees cycles, and most serving processes rarely run it
 (`raytx/runtime/actor.py`). Until then, whole rounds with all their rows would stay in
 memory.
 """

@@ -270,7 +270,7 @@ async def test_a_log_that_cannot_start_serving_exits(
         raise MemoryError
 
     monkeypatch.setattr("os._exit", ended.set_result)
-    monkeypatch.setattr("raytx.runtime.actor.collect_garbage_rarely", broken)
+    monkeypatch.setattr("raytx.runtime.actor.tune_garbage_collector", broken)
     assert await asyncio.wait_for(ended, WAIT_S) == 1
     with contextlib.suppress(MemoryError):
         await log._recovering
