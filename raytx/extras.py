@@ -9,7 +9,7 @@ from raytx.errors import DefiniteError, ErrorCode
 
 FULL: Final = "raytx"
 SLIM: Final = "raytx-slim"
-_RAY: Final = ("ray[default]>=2.55,<2.62", "grpcio>=1.60")
+_RAY: Final = ("ray[default]>=2.61,<2.62", "grpcio>=1.60")
 # The modules that raytx-slim lacks, each with the requirements that provide it.
 LEFT_OUT_OF_SLIM: Final = {
     "ray": _RAY,

@@ -29,7 +29,7 @@ from raytx.storage.system import processor_count, require_ray_support, sync_file
 from raytx.values.shell_words import shell_word
 
 # The versions that pyproject.toml allows.
-RAY_MIN = (2, 55)
+RAY_MIN = (2, 61)
 RAY_BELOW = (2, 62)
 # This version has json_each built in, and supports partial indexes and WITHOUT ROWID tables.
 SQLITE_MIN = (3, 38, 0)

@@ -33,7 +33,7 @@ _SILENT = "# no answer from"
 def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) -> str:
     """Fetch raytx's metrics from all agents (host:port), noting each failed agent in a comment.
 
-    `headers` carry Ray's authentication token, which agents require since Ray 2.61.
+    `headers` carry Ray's authentication token, which the agents require.
     """
     with ThreadPoolExecutor(_AGENTS_AT_ONCE) as pool:
         return "".join(pool.map(lambda agent: _scrape_agent(agent, headers, timeout_s), agents))

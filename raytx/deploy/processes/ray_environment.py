@@ -44,8 +44,7 @@ SETTINGS = {
     "RAY_raylet_client_num_connect_attempts": "60",
     # Under `uv run` Ray would copy the working directory, databases included, to every worker.
     _UV: "0",
-    # Disable Ray's OpenTelemetry exporter. Up to Ray 2.5x, the exporter lacks the token for Ray's
-    # own agent. In later versions, it appends _1 to the names of gauges.
+    # Disable Ray's OpenTelemetry exporter, which appends _1 to the names of gauges.
     "RAY_enable_open_telemetry": "0",
     # Ray would otherwise drop log lines that differ only in their digits, such as ids and amounts.
     "RAY_DEDUP_LOGS": "0",

@@ -28,7 +28,6 @@ from typing import Any
 import grpc
 import msgspec
 import ray
-from ray import _raylet
 from ray._private import services
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 from ray._private.grpc_utils import init_grpc_channel
@@ -36,10 +35,15 @@ from ray._private.node import Node
 from ray._private.parameter import RayParams
 from ray._private.runtime_env.working_dir import upload_working_dir_if_needed
 from ray._raylet import (  # type: ignore[attr-defined]
+    DASHBOARD_AGENT_LISTEN_PORT_NAME,
+    METRICS_AGENT_PORT_NAME,
+    METRICS_EXPORT_PORT_NAME,
+    RUNTIME_ENV_AGENT_PORT_NAME,
     AuthenticationMode,
     AuthenticationTokenLoader,
     Config,
     get_authentication_mode,
+    persist_port,
 )
 from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
 from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
@@ -89,10 +93,10 @@ OBJECT_STORE_BYTES = 100 * 1024 * 1024
 LOOPBACK = "127.0.0.1"
 # The parameter for each port of Ray's agents, and the constant with the name of the port's file.
 _AGENT_PORTS = {
-    "metrics_agent_port": "METRICS_AGENT_PORT_NAME",
-    "metrics_export_port": "METRICS_EXPORT_PORT_NAME",
-    "dashboard_agent_listen_port": "DASHBOARD_AGENT_LISTEN_PORT_NAME",
-    "runtime_env_agent_port": "RUNTIME_ENV_AGENT_PORT_NAME",
+    "metrics_agent_port": METRICS_AGENT_PORT_NAME,
+    "metrics_export_port": METRICS_EXPORT_PORT_NAME,
+    "dashboard_agent_listen_port": DASHBOARD_AGENT_LISTEN_PORT_NAME,
+    "runtime_env_agent_port": RUNTIME_ENV_AGENT_PORT_NAME,
 }
 # Clients use this form of the loopback address. `ray.init` and Ray's commands would replace the
 # plain form with the default route's address, on which a private head does not listen.
@@ -216,10 +220,9 @@ class RayServers(Node):  # type: ignore[misc]  # Ray is untyped
         The raylet aborts if a file is missing after 15 s. The monitoring agent writes its last file
         only after it has imported every module of Ray's dashboard.
         """
-        for parameter, constant in _AGENT_PORTS.items():
-            if name := getattr(_raylet, constant, None):
-                port = getattr(self._ray_params, parameter)
-                _raylet.persist_port(self.get_session_dir_path(), self._node_id, name, port)  # type: ignore[attr-defined]
+        for parameter, name in _AGENT_PORTS.items():
+            port = getattr(self._ray_params, parameter)
+            persist_port(self.get_session_dir_path(), self._node_id, name, port)
 
     def start_api_server(self, **_options: Any) -> None:
         self._webui_url = ""

@@ -24,7 +24,7 @@ class Clock(NamedTuple):
 
 NO_ERROR = ""
 GOOD: dict[str, Any] = {
-    "package": "2.60.1",
+    "package": "2.61.0",
     "sqlite": (3, 40, 1),
     "file_system": "ext4",
     "free_bytes": 50 << 30,
@@ -68,7 +68,7 @@ class FakeMachine:
 
 
 CASES: list[tuple[Any, dict[str, Any], Health, str]] = [
-    (preflight.ray, {"package": "2.51.2"}, Health.BAD, "2.51.2"),
+    (preflight.ray, {"package": "2.60.1"}, Health.BAD, "2.60.1"),
     (preflight.ray, {"package": "2.62.0"}, Health.BAD, "2.62.0"),
     (preflight.ray, {"package": ""}, Health.BAD, "not installed"),
     (preflight.sqlite, {"sqlite": (3, 31, 1)}, Health.BAD, "3.31.1"),
