@@ -20,7 +20,7 @@ UNDECIDED = ("requires_action", "processing")
 # A payment has already succeeded if an order is submitted again after a restore.
 AUTHORIZED = ("requires_capture", "succeeded")
 # With these codes, the customer has the money back, or may get it from the bank.
-REPAID = ("charge_already_refunded", "charge_disputed")
+REPAID = ("charge_already_refunded", "charge_disputed", "refund_disputed_payment")
 CANCELLABLE = (
     "requires_payment_method",
     "requires_confirmation",

@@ -130,7 +130,9 @@ def test_a_rejected_confirmation_is_refused_and_cannot_take_effect_later(account
     assert [one["status"] for one in account.intents.values()] == ["canceled"]
 
 
-@pytest.mark.parametrize("code", ["charge_disputed", "charge_already_refunded"])
+@pytest.mark.parametrize(
+    "code", ["charge_disputed", "refund_disputed_payment", "charge_already_refunded"]
+)
 def test_nobody_is_told_to_repay_twice(account, held, code):
     account.refund = lambda *_: fake_stripe.error(400, code)
     assert refund(held, 100).code == "REFUND_NOT_DUE"
