@@ -25,6 +25,7 @@ from distribution import (  # noqa: F401 - hooks
 )
 from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
+from raytx.cli.output import Typed
 from raytx.client import copies
 from raytx.definitions.settings import LogLevel
 from raytx.telemetry.event_log import configure_logging
@@ -103,6 +104,13 @@ def event_log_turned_off() -> Generator[None]:
     """Actors and commands configure logging for their whole process, so undo it after each test."""
     yield
     configure_logging("test", None, LogLevel.OFF)
+
+
+@pytest.fixture(autouse=True)
+def typed_data_forgotten() -> Generator[None]:
+    """A command remembers its `--data` for the whole process, and adds it to later messages."""
+    yield
+    Typed.data = None
 
 
 @pytest.fixture(autouse=True)

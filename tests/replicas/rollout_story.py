@@ -94,7 +94,7 @@ def test_replicas_roll_forward_from_the_previous_release(shop):
         assert old.stop() == 0
         batch.buy()
         batch.check_that_it_is_open("after the takeover")
-    assert data_version(shop.place) == (__version__, 31) != before
+    assert data_version(shop.place) == (__version__, 33) != before
     shop.wake([holder])
     shop.wake(sleepers)
     shop.check_books(other_entries=batch.finish())

@@ -64,15 +64,15 @@ class RollbackWaits:
     def _record(self, txn: Transaction, progress: StepProgress, reason: str) -> None:
         step = progress.step
         earlier = txn.trouble.rollback_wait(step.name)
-        if earlier is None or earlier.message != reason:
-            record = Parked.wait(
-                txn.id,
-                step.name,
-                earlier.at_ms if earlier else self._call.wall_ms,
-                reason=reason,
-                service=step.service,
-                reason_code=Reason.ROLLBACK_ORDER,
-            )
+        record = Parked.wait(
+            txn.id,
+            step.name,
+            earlier.at_ms if earlier else self._call.wall_ms,
+            reason=reason,
+            service=step.service,
+            reason_code=Reason.ROLLBACK_ORDER,
+        )
+        if record != earlier:
             txn.trouble.note_rollback_wait(record)
             self._call.append(record)
 

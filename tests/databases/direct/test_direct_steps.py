@@ -173,22 +173,25 @@ def test_a_step_that_waits_for_a_parked_one_keeps_no_other_order_out(rig, till, 
 
 
 @pytest.mark.postgres_only
-def test_the_reversed_order_does_not_keep_a_card_blocked_behind_a_parked_undo(rig, till, ops):
+@pytest.mark.parametrize("order", ["reversed", "parallel"])
+def test_only_the_parallel_order_releases_a_card_before_a_parked_undo(order, rig, till, ops):
     async def stuck(tx):
         await tx.step("cards.charge", "card")
         for amount in (10, 20):
             await tx.step("east.hold", amount, finish_retry=ONE_FINISH)
         raise Abort("NO_TRAIN")
 
-    rig.flow_options = {"rollback_order": "reversed"}
+    rig.flow_options = {"rollback_order": order}
     till.hooks["release 20"] = failing()
     rig.submit(stuck, key="order")
     ops.await_parking()
-    until(lambda: rig.cards.calls, ["prepare card", "rollback card"])
+    released = ["prepare card", "rollback card"]
+    until(lambda: rig.cards.calls, released if order == "parallel" else ["prepare card"])
     assert journal(rig)[2:] == []
     till.hooks.clear()
     ops.operator.retry(["order"], who="me")
     until(lambda: journal(rig)[2:], ["release 20", "release 10"])
+    until(lambda: rig.cards.calls, released)
 
 
 @pytest.mark.postgres_only

@@ -37,7 +37,7 @@ def test_a_start_converts_older_data_but_a_standby_and_a_stop_do_not(site: Site)
     def make_older() -> None:
         with borrowed(place.url) as connection:
             connection.script("DROP TABLE raytx_lost_orders")
-            connection.script("UPDATE deployment SET schema = schema - 1")
+            connection.script("UPDATE deployment SET schema = 14")
 
     place = place_at(site.url)
     place.create_stores(())

@@ -72,7 +72,7 @@ def test_an_upgrade_replaces_the_claim_of_an_earlier_release(log):
     log.store.tables.rows(re.sub(r" AND number >= CASE.*? END;", ";", current, flags=re.DOTALL))
     assert log.store.tables.value(source) != current
     log.store.tables.rows("DROP TABLE raytx_lost_orders")
-    log.store.tables.rows("UPDATE deployment SET schema = schema - 1")
+    log.store.tables.rows("UPDATE deployment SET schema = 14")
     log.store.tables.rows("UPDATE catalog SET table_ids = '{}'")
     log.reopen()
     with closing(log.store):

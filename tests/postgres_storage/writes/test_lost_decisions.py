@@ -105,7 +105,7 @@ def test_a_surviving_log_vouches_only_for_a_list_that_is_complete(
         restore()
         if obstacle == "an older format":
             stores.rows("DROP TABLE raytx_lost_orders")
-            stores.rows("UPDATE deployment SET schema = schema - 1")
+            stores.rows("UPDATE deployment SET schema = 14")
         with pytest.raises(SupersededError):
             log.tables.confirm()
         assert len(listed_marks(stores.place)) == listed

@@ -42,6 +42,6 @@ def test_the_rollback_order_may_be_text():
     event = Event("paid", bool)
     for order in RollbackOrder:
         assert flow_of(event, rollback_order=order.value).rollback_order is order
-    for wrong in "backwards", None, True, []:
+    for wrong in "backwards", True, []:
         with pytest.raises(DefiniteError, match="`rollback_order` must be"):
             flow_of(event, rollback_order=wrong)

@@ -4,33 +4,14 @@ from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
-from psycopg import Connection
 
-from raytx import Abort, DatabaseService, RollbackOrder
+from raytx import Abort, RollbackOrder
 from raytx.orchestrator.core.commit import direct_order
 from raytx.wire.messages import ActKind, Kind, Status
+from unit.orchestrator.core.commit.direct_services import North, South, direct
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, flow_of, stock, take
 
 SEAL = "(seal north)"
-
-
-class North(DatabaseService):
-    """A "full" step has both handlers, an "undone" one only an undo, and a "kept" one no undo."""
-
-    name = "north"
-    transaction_isolation = "SERIALIZABLE"
-
-    def prepare_full(self, db: Connection, request: Number) -> Number: ...
-    def commit_full(self, db: Connection, request: Number, result: Number) -> None: ...
-    def transact_pay(self, db: Connection, request: Number) -> Number: ...
-
-    rollback_full = rollback_undone = commit_kept = commit_full
-    prepare_undone = prepare_kept = prepare_full
-    rollback_kept = None
-
-
-class South(North):
-    name = "south"
 
 
 class FinishBench(FlowBench):
@@ -70,10 +51,6 @@ class FinishBench(FlowBench):
 
     def _is_silent(self, command):
         return command.kind is not Kind.PREPARE
-
-
-def direct(tx, name, operation="full", service="north"):
-    return tx.step(f"{service}.{operation}", Number(), name=name)
 
 
 def flow(*steps, aborts=False):

@@ -8,7 +8,7 @@ from raytx import Abort
 from raytx.orchestrator.core.commit.rollback_waits import RECORDED_MAX, RollbackWaits
 from raytx.wire.messages import ActKind, Kind, Status
 from raytx.wire.records import UNANSWERED, Parked
-from unit.orchestrator.core.commit.test_direct_order import North, direct
+from unit.orchestrator.core.commit.direct_services import North, direct
 from unit.orchestrator.core.flows.flow_bench import flow_of, post, ship, take
 from unit.orchestrator.core.flows.undo_bench import UndoBench
 
