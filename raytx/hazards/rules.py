@@ -32,6 +32,7 @@ class Hazard(StrEnum):
     UNAWAITED_CALL = auto()
     UNCAPTURED_HOLD = auto()
     UNRELEASED_HOLD = auto()
+    LATE_UNDO = auto()
     PARTIAL_UNDO = auto()
     OVERWRITING_UNDO = auto()
     UNLOCKED_READ = auto()
@@ -190,6 +191,13 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         "expired. A simulated run with an open hold fails even if that is allowed.",
         "Await the void, also when `result` is None. If the void needs the provider's id, declare "
         "a `result` that cannot be None.",
+    ),
+    Hazard.LATE_UNDO: HazardEntry(
+        HazardScope.SERVICE,
+        "A rollback reads `call.reference`, so raytx repeats it for ten minutes, but it finds the "
+        "hold by its request. It would undo the customer's next attempt.",
+        "Find the hold by `call.reference` alone. If the provider cannot do that, do not read "
+        "`call.reference` in the rollback, not even for a log line.",
     ),
     Hazard.PARTIAL_UNDO: HazardEntry(
         HazardScope.FLOW,

@@ -314,3 +314,39 @@ def test_an_unusable_time_for_keys_fails_the_app(value):
     service.keys_kept_ms = value
     with pytest.raises(DefiniteError, match="`keys_kept_ms` is ignored"):
         app_of(service)
+
+
+def by_guest(undo, *, commits=True):
+    """Return a service whose provider knows each hold by its guest."""
+
+    class Desk(Service):
+        name = "desk"
+
+        async def prepare_take(self, call: Call, stay: Stay) -> str:
+            provider_books().state[call.reference] = stay.guest
+            provider_books().hold(stay.guest, call.idempotency_key, amount=10)
+            return stay.guest
+
+        async def commit_take(self, call: Call, stay: Stay, result: str) -> None:
+            provider_books().capture(result, call.idempotency_key)
+
+        async def rollback_take(self, call: Call, stay: Stay, result: str | None) -> None:
+            provider_books().release(undo(call, stay), call.idempotency_key)
+
+    return (Desk if commits else type("OpenDesk", (Desk,), {"commit_take": None}))()
+
+
+@pytest.mark.parametrize("commits", [True, False])
+@pytest.mark.parametrize(
+    ("undo", "hazard"),
+    [
+        (lambda call, stay: provider_books().state.get(call.reference, stay.guest), "late_undo"),
+        (lambda call, stay: call.reference and stay.guest, "late_undo"),
+        (lambda call, _: provider_books().state.get(call.reference, ""), ""),
+        (lambda call, stay: str(call) and stay.guest, ""),
+    ],
+)
+def test_a_late_rollback_must_spare_the_next_attempt(undo, hazard, commits):
+    report = check_service(by_guest(undo, commits=commits), {"take": [Stay(guest="a")]}, cases=0)
+    assert hazards_of(report) == hazard
+    assert report.ok is (not hazard)
