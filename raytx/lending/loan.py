@@ -283,6 +283,11 @@ class Loan:
             self.settings.note(sender, effects, text, parameters)
         return result
 
+    def check_unseen_statement(self) -> None:
+        """A statement whose text raytx does not get counts as taking a lock."""
+        if not (self.is_query or self.lender.names_level or self.isolation.startswith("read ")):
+            self.meet(Hazard.LATE_LOCK, _UNNAMED_LEVEL)
+
     def commit(self, borrower: Borrower, execute: Callable[[str], object]) -> None:
         """End a borrower's transaction. As at a real commit, a violated key rolls it back."""
         savepoints = self.current()

@@ -1,5 +1,6 @@
 """At the default level, a lock shows old data, so a handler that locks must name its level."""
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 from psycopg import sql as composed
@@ -106,6 +107,11 @@ def test_the_lock_of_an_orm_fails_too(steps_at, kind):
     )
 
 
+def read_on_server(db, query):
+    with db.cursor("rows") as cursor:
+        return cursor.execute(query).fetchall()
+
+
 def copy(db, query):
     with db.cursor().copy(f"COPY ({query}) TO STDOUT") as rows:
         return list(rows)
@@ -117,14 +123,26 @@ def copy(db, query):
         copy,
         lambda db, query: list(db.cursor().stream(query)),
         lambda db, query: db.cursor().execute(query=query),
+        read_on_server,
     ],
-    ids=["copy", "stream", "keyword"],
+    ids=["copy", "stream", "keyword", "named"],
 )
 def test_each_method_of_a_cursor_shows_its_statement(steps_at, send):
     steps = steps_at(None)
     check_asks_for_level(steps.attempt(lambda db: send(db, "SELECT FROM notes FOR UPDATE")))
     steps.abort()
     steps.run(lambda db: send(db, "SELECT name FROM notes"))
+
+
+@pytest.mark.parametrize("kind", [psycopg.Cursor, psycopg.ClientCursor, psycopg.RawCursor])
+def test_a_cursor_that_the_app_has_built_counts_as_taking_a_lock(steps_at, kind):
+    def work(db):
+        kind(db).execute("SELECT FROM notes FOR UPDATE")
+
+    unnamed = steps_at(None)
+    check_asks_for_level(unnamed.attempt(work))
+    unnamed.abort()
+    steps_at("READ COMMITTED").run(work)
 
 
 def test_a_handler_cannot_catch_the_refusal(steps_at):

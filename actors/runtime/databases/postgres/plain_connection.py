@@ -39,6 +39,7 @@ class PlainConnection:
                 transaction=self.transaction,
                 tpc_begin=self._loan.refuse_two_phase,
                 cursor_factory=watched(vars(driver)["cursor_factory"]),
+                server_cursor_factory=watched(vars(driver)["server_cursor_factory"]),
                 raytx_send=self.send,
                 _start_query=self._start_query,
                 # After a handler's own ROLLBACK, psycopg then begins a transaction that never ends.
@@ -89,11 +90,14 @@ class PlainConnection:
         """Every cursor calls this before a statement, even one that the app has built itself."""
         loan = self._loan
         driver = self._driver
-        if loan.plain and not (loan.is_sending or loan.has_ended or driver.pgconn.pipeline_status):
-            borrower = loan.postponed or loan.plain
-            loan.postponed = None
-            borrower.queries = None
-            loan.use(borrower)
+        if loan.plain and not (loan.is_sending or loan.has_ended):
+            if loan.postponed is None:
+                loan.check_unseen_statement()
+            if not driver.pgconn.pipeline_status:
+                borrower = loan.postponed or loan.plain
+                loan.postponed = None
+                borrower.queries = None
+                loan.use(borrower)
         return type(driver)._start_query(driver)  # noqa: SLF001 - psycopg has no public hook
 
     def _end(self, end: Callable[[Borrower], None]) -> None:
