@@ -22,6 +22,7 @@ from raytx.storage.tables import (
     ServiceChanges,
     StoreRejectedError,
 )
+from raytx.wire.messages import Kind
 
 # Expired days are examined again when the watermark has risen by this much.
 PURGE_EVERY_MS = 10_000
@@ -105,7 +106,11 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         self._expiry = Expiry(self._store, f"{self.prefix}ledger", self._ledger)
 
     def _drop_expired(self, connection: PostgresConnection) -> None:
-        self._ledger.exempt = self._exempt
+        # The commit may have added late rollbacks, of which the caller of `purge` did not know.
+        late = connection.rows(
+            f"SELECT txn FROM {self.prefix}calls WHERE kind = ?", [int(Kind.ROLLBACK)]
+        )
+        self._ledger.exempt = {*self._exempt, *(txn for (txn,) in late)}
         self._expiry.step(connection, self._layout, self._watermark_ms)
 
 

@@ -7,6 +7,7 @@ import pytest
 from postgres_storage.postgres_log import PostgresLog
 from raytx.actors.runtime.steps.ledger import Retention, finished
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.shared_policy.late_requests import LateRollback
 from raytx.storage.engines import place_at
 from raytx.wire.messages import Kind
 from raytx.wire.records import Ended, Parked
@@ -39,6 +40,16 @@ def test_a_daily_ledger_table_is_rewritten_once_a_day_or_when_half_its_rows_expi
             put(store, [row], retention=Retention(later_ms(number)))
             left.append(store.tables.sql.value(f"SELECT count(*) FROM {store.tables.prefix}ledger"))
     assert left == LEFT
+
+
+def test_a_row_outlasts_the_commit_that_gives_it_a_late_rollback(place):
+    """The step of a sleeping flow is not exempt, and the purge follows that commit."""
+    with closing(Store(place.open_service("vault", "run"))) as store:
+        put(store, [held(1)])
+        row = finished(held(1), command(1, Kind.ROLLBACK), 9)
+        store.change_late_rollbacks({(row.transaction, row.step): LateRollback(9, 10)})
+        put(store, [row], retention=Retention(3 * DAY))
+        assert store.tables.sql.value(f"SELECT count(*) FROM {store.tables.prefix}ledger") == 1
 
 
 def test_the_log_rewrites_daily_tables_like_a_ledger(place):
