@@ -198,7 +198,9 @@ class ServiceActor(ParticipantActor):
         self._watchdog.watch("external calls", thread.progress, lambda: thread.ident)
         super()._serve(held)
         self._inquirer.sweep_after(held)
-        self._late_rollbacks.attend()
+        # Paused shards answer no inquiries, so every try would fail.
+        if not self._settings.paused:
+            self._late_rollbacks.attend()
 
     async def _stop_steps(self) -> None:
         await self._async_calls.close()
@@ -324,7 +326,7 @@ class ServiceActor(ParticipantActor):
         if self._traffic is not None and self._runner.undone:
             self._traffic.note_undone(self._runner.undone)
         self._report(outcomes)
-        self._late_rollbacks.attend(outcomes)
+        self._late_rollbacks.attend()
         if self._wounds is not None:
             self._track_kept_rows(outcomes)
             if self._locking is not None and self._locking.locks.holds.executions:

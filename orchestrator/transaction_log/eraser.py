@@ -6,20 +6,21 @@ Every step can be repeated, and is repeated until it succeeds.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, cast
 
 from raytx.errors import RaytxError
 from raytx.orchestrator.transaction_log.erasures import Remaining
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
+from raytx.orchestrator.transaction_log.needed_transactions import Needed, services_at
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.rpc.transport import MakePort, service_actor
 from raytx.storage.erasure import ErasableTables, erase_ledger_rows
 from raytx.storage.place import Place
 from raytx.storage.tables import StoreError
 from raytx.telemetry.event_log import log_event
-from raytx.wire.erasure import EraseRequest, ErasureProgress
+from raytx.wire.erasure import EraseRequest, ErasureProgress, ForgetStatus
 from raytx.wire.records import encode
 
 RETRY_S_MIN: Final = 0.1
@@ -27,6 +28,8 @@ RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 10.0
 # Votes normally leave the log within a fraction of a second, which is no obstacle.
 VOTES_CHECKS: Final = 20
+# How often the services' stores are read while an erasure waits for late rollbacks.
+POSTPONED_EVERY_S = 5.0
 _LOG: Final = "the transaction log"
 
 
@@ -34,12 +37,22 @@ class Eraser:
     """Works through the stored erasures on the log's event loop; `progress` reports how far."""
 
     def __init__(
-        self, writer: LogWriter, place: Place, run: str, make_port: MakePort, finished: int
+        self,
+        writer: LogWriter,
+        place: Place,
+        run: str,
+        make_port: MakePort,
+        finished: int,
+        *,
+        read_needed: Callable[[], Awaitable[Needed]],
+        wall_ms: Callable[[], int],
     ) -> None:
         self._writer = writer
         self._place = place
         self._run = run
         self._make_port = make_port
+        self._read_needed = read_needed
+        self._wall_ms = wall_ms
         self._wanted = asyncio.Event()
         self.progress = ErasureProgress(finished)
 
@@ -49,11 +62,38 @@ class Eraser:
     async def run(self) -> None:
         while True:
             self._wanted.clear()
-            part = await self._in_log(lambda store: store.erasures.remaining())
-            if part.number <= self.progress.finished:
-                await self._wanted.wait()
-            else:
+            part, is_waiting = await self._in_log(_work_in)
+            if part.number > self.progress.finished:
                 await self._complete(part)
+            elif is_waiting:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._wanted.wait(), POSTPONED_EVERY_S)
+                await self._repeat("erasing", _LOG, self._store_postponed)
+            else:
+                await self._wanted.wait()
+
+    async def _store_postponed(self) -> str:
+        """Erase the transactions in the log whose late rollbacks are over; return the obstacle."""
+        # A request that arrives during the reading may concern a transaction that it has missed.
+        known = await self._writer.call(lambda store: store.erasures.postponed.transactions)
+        needed = await self._read_needed()
+        free = known.difference(needed.transactions)
+        obstacle = None
+        while obstacle is None:
+            obstacle = await self._writer.call(partial(self._store_ready_part, free, needed))
+        return obstacle
+
+    def _store_ready_part(self, free: set[str], needed: Needed, store: LogStore) -> str | None:
+        """Do one write transaction of that work, and return None if more may remain."""
+        request = store.erasures.postponed.ready(free)
+        if request is None:
+            return ""
+        reply = store.forget(request, needed, self._wall_ms())
+        for txn, status in zip(request.transactions, reply.statuses, strict=False):
+            if status is not ForgetStatus.STORED:
+                message = "the postponed erasure has failed: run `raytx forget` again"
+                log_event("erasure_blocked", level="WARNING", transaction=txn, message=message)
+        return reply.rejection or None
 
     async def _complete(self, part: Remaining) -> None:
         if not part.last_act:
@@ -111,11 +151,7 @@ class Eraser:
             await self._repeat(action, f"service {name!r}", attempt)
 
     def _services(self) -> Mapping[str, bool]:
-        """Return the services that have a store, and whether each has an actor."""
-        manifest = self._place.manifest()
-        record = self._place.record()
-        assert manifest is not None
-        return {name: record is None or name in record.services for name in manifest.services}
+        return services_at(self._place)
 
     async def _ask(self, service: str, request: EraseRequest, *, is_deployed: bool) -> str:
         if not is_deployed:
@@ -160,3 +196,8 @@ class Eraser:
             self.progress = blocked
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+
+def _work_in(store: LogStore) -> tuple[Remaining, bool]:
+    """Return the next part of the work, and whether an erasure waits for late rollbacks."""
+    return store.erasures.remaining(), bool(store.erasures.postponed.transactions)

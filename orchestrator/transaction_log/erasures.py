@@ -3,12 +3,18 @@
 One write transaction erases the log's content and stores a FORGET action for each transaction.
 These actions are also the list of work that remains for the ledgers. The meta values below record
 how much of that work is done, so that a restarted log continues it.
+
+A transaction with late rollbacks gets a FORGET_LATER action instead, and is erased after them.
 """
 
 from collections.abc import Collection
 from typing import Final, NamedTuple, cast
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.transaction_log.append import act_row
+from raytx.orchestrator.transaction_log.needed_transactions import Needed
+from raytx.orchestrator.transaction_log.postponed_erasures import POSTPONED, PostponedErasures
 from raytx.storage.erasure import ErasableTables, Rewrites, batch_rewrites, log_rewrites
 from raytx.storage.log_rows import stored_act, with_open_parent
 from raytx.storage.tables import LogTables
@@ -52,42 +58,51 @@ class Erasures:
     def finished(self) -> int:
         return int(self.tables.meta(FINISHED, 0))
 
+    @property
+    def postponed(self) -> PostponedErasures:
+        return PostponedErasures.decode(self.tables.meta(POSTPONED))
+
     def store(
-        self, request: ForgetRequest, unsettled: Collection[str], last_act: int, now_ms: int
+        self,
+        request: ForgetRequest,
+        unsettled: Collection[str],
+        needed: Needed,
+        last_act: int,
+        now_ms: int,
     ) -> tuple[list[ForgetStatus], int]:
         """Erase transactions in the log; return their statuses and the last action's number."""
         sql = self.tables.sql
         ids = request.transactions
-        query = "SELECT txn, ended_sequence FROM transactions WHERE txn IN"
-        ended: dict[str, int] = dict(sql.rows_in(query, ids))
-        acts = sql.rows_in("SELECT number, data FROM acts WHERE txn IN", ids)
-        done = set(_forgotten(acts))
-        needed = with_open_parent(sql, ids)
-        meta = {STORED: self.stored + 1}
-        if request.compacts:
-            meta[COMPACTING] = meta[STORED]
-        if self.finished == self.stored:
-            meta[ERASED_TO] = last_act
-        statuses: list[ForgetStatus] = []
-        statements: Rewrites = {_ADD_ACT: []}
-        for txn in ids:
-            status = _status_of(ended.get(txn), is_unsettled=txn in unsettled)
-            status = ForgetStatus.PARENT_OPEN if txn in needed else status
-            if status is ForgetStatus.STORED and txn not in done:
-                if (rewrites := log_rewrites(sql, txn)) is None:
-                    status = ForgetStatus.DAMAGED
-                else:
-                    done.add(txn)
-                    last_act += 1
-                    act = Act(txn, ActKind.FORGET, request.who, request.reason, request.at_ms)
-                    statements[_ADD_ACT].append(act_row(last_act, act, now_ms))
-                    for statement, rows in rewrites.items():
-                        statements.setdefault(statement, []).extend(rows)
-            statuses.append(status)
-        for statement, rows in batch_rewrites(sql, done).items():
-            statements.setdefault(statement, []).extend(rows)
+        done = set(_forgotten(sql.rows_in("SELECT number, data FROM acts WHERE txn IN", ids)))
+        postponed = self.postponed
+        statuses = self._statuses(ids, unsettled, needed)
+        statements: Rewrites = {}
+        acts = []
+        for txn, status in statuses.items():
+            if status is not ForgetStatus.STORED or txn in done:
+                continue
+            act = Act(txn, ActKind.FORGET, request.who, request.reason, request.at_ms)
+            was_postponed = txn in postponed.transactions
+            if (rewrites := log_rewrites(sql, txn)) is None:
+                statuses[txn] = ForgetStatus.DAMAGED
+            elif txn in needed.transactions:
+                statuses[txn] = ForgetStatus.POSTPONED
+                if not was_postponed:
+                    acts.append(replace(act, kind=ActKind.FORGET_LATER))
+            else:
+                done.add(txn)
+                acts.append(replace(act, at_ms=now_ms) if was_postponed else act)
+                _extend(statements, rewrites)
+        _extend(statements, batch_rewrites(sql, done))
+        statements[_ADD_ACT] = [
+            act_row(number, act, now_ms) for number, act in enumerate(acts, last_act + 1)
+        ]
+        meta = self._next_erasure(request, last_act)
+        waiting = [txn for txn in statuses if statuses[txn] is ForgetStatus.POSTPONED]
+        if waiting or postponed.transactions:
+            meta[POSTPONED] = postponed.after(request, waiting).encode()
         self.tables.rewrite(statements, meta)
-        return statuses, last_act
+        return [statuses[txn] for txn in ids], last_act + len(acts)
 
     def remaining(self) -> Remaining:
         rows = self.tables.sql.rows(
@@ -101,11 +116,38 @@ class Erasures:
         meta = {ERASED_TO: part.last_act} if part.last_act else {FINISHED: part.number}
         self.tables.rewrite({}, meta)
 
+    def _statuses(
+        self, ids: list[str], unsettled: Collection[str], needed: Needed
+    ) -> dict[str, ForgetStatus]:
+        """Judge transactions by their state. STORED means that the state allows an erasure."""
+        sql = self.tables.sql
+        query = "SELECT txn, ended_sequence FROM transactions WHERE txn IN"
+        ended: dict[str, int] = dict(sql.rows_in(query, ids))
+        statuses = {
+            txn: _status_of(ended.get(txn), needed.last_record, is_unsettled=txn in unsettled)
+            for txn in ids
+        }
+        return statuses | dict.fromkeys(with_open_parent(sql, ids), ForgetStatus.PARENT_OPEN)
 
-def _status_of(ended_sequence: int | None, *, is_unsettled: bool) -> ForgetStatus:
+    def _next_erasure(self, request: ForgetRequest, last_act: int) -> dict[str, int | bytes]:
+        meta: dict[str, int | bytes] = {STORED: self.stored + 1}
+        if request.compacts:
+            meta[COMPACTING] = meta[STORED]
+        if self.finished == self.stored:
+            meta[ERASED_TO] = last_act
+        return meta
+
+
+def _extend(statements: Rewrites, more: Rewrites) -> None:
+    for statement, rows in more.items():
+        statements.setdefault(statement, []).extend(rows)
+
+
+def _status_of(ended_sequence: int | None, last_record: int, *, is_unsettled: bool) -> ForgetStatus:
     if ended_sequence is None:
         return ForgetStatus.UNKNOWN
-    if ended_sequence <= 0:
+    # A transaction that has ended since the request arrived may have unknown late rollbacks.
+    if not 0 < ended_sequence <= last_record:
         return ForgetStatus.OPEN
     return ForgetStatus.UNSETTLED if is_unsettled else ForgetStatus.STORED
 

@@ -9,6 +9,8 @@ class ActionStatus(StrEnum):
     """The outcome of an operator action on one transaction."""
 
     DONE = "done"
+    # An erasure is stored, and completes by itself after the transaction's late rollbacks.
+    PENDING = "pending"
     # The action was refused, and definitely changed nothing.
     REFUSED = "refused"
     # No answer arrived in time. It is safe to repeat the action.

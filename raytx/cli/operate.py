@@ -229,6 +229,8 @@ def forget(
     Inputs, requests, results, events, messages and labels are erased in the log and in every
     ledger. Keys, outcomes and the state of the services stay. An erasure cannot be undone.
 
+    A transaction with late rollbacks is reported as pending, and is erased after the last one.
+
     Example: raytx forget --label customer=ann@example.org --reason "ticket 4711" --dry-run
     """
     selection = selection_of(ids, filters, LIMIT_MAX)

@@ -11,8 +11,10 @@ from typing import Final, NamedTuple
 # How long raytx allows for a request that has outlived its call.
 LATE_MS_MAX: Final = 600_000
 PAUSE_MS_MIN: Final = 5_000
-# A repeat that keeps failing is given up after about a day.
-TRIES_MAX: Final = 32
+# A repeat that keeps failing is given up a day after it was due.
+OVERDUE_MS: Final = 86_400_000
+# raytx may have been down for that day, so each process first tries for about an hour and a half.
+TRIES_MIN: Final = 10
 RETRY_MS_MAX: Final = 3_600_000
 
 
@@ -34,6 +36,15 @@ def next_repeat(done: LateRollback, now_ms: int, call_ms_max: int) -> LateRollba
         return None
     pause_ms = max(now_ms, done.due_ms) - done.finished_ms + max(call_ms_max, PAUSE_MS_MIN)
     return done._replace(due_ms=min(max(now_ms, done.due_ms) + pause_ms, last_ms))
+
+
+def is_overdue(repeat: LateRollback, now_ms: int) -> bool:
+    return now_ms >= repeat.due_ms + OVERDUE_MS
+
+
+def is_given_up(repeat: LateRollback, tries: int, now_ms: int) -> bool:
+    """Whether to give up a repeat that this process has tried in vain."""
+    return tries >= TRIES_MIN and is_overdue(repeat, now_ms)
 
 
 def retry_ms(tries: int) -> int:

@@ -118,7 +118,7 @@ _META: Final = (
     LAST_VERSION,
     STATE_MIGRATIONS,
     PURGED,
-    *("erasure", "compacting_erasure", "finished_erasure", "erased_to"),
+    *("erasure", "compacting_erasure", "finished_erasure", "erased_to", "postponed_erasures"),
 )
 
 

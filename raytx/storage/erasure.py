@@ -42,7 +42,7 @@ class ErasableTables(Protocol):
 
     def meta(self, name: str, default: Any = None) -> Any: ...
 
-    def rewrite(self, statements: Rewrites, meta: Mapping[str, int]) -> None:
+    def rewrite(self, statements: Rewrites, meta: Mapping[str, int | bytes]) -> None:
         """Run statements and set meta values, in a write transaction of their own."""
 
     def compact(self, number: int) -> str:

@@ -610,13 +610,15 @@ class LogTables(Tables):
         """The operator actions on these transactions."""
 
     @abstractmethod
-    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
+    def purge(
+        self, watermark_ms: int, acts_before_ms: int, limit: int, exempt: Collection[str]
+    ) -> int:
         """Delete some expired data, in a write transaction that changes no transaction.
 
-        A transaction expires if it began and ended before the durable watermark and has no
-        unsettled resolution. Operator actions before `acts_before_ms` expire too, except the newest
-        action. The keys of expired transactions become spent keys. Returns 0 if nothing was
-        deleted, and `limit` if more expired data may be left.
+        A transaction expires if it began and ended before the durable watermark, has no unsettled
+        resolution, and is not in `exempt`. Operator actions before `acts_before_ms` expire too,
+        except the newest action. The keys of expired transactions become spent keys. Returns 0 if
+        nothing was deleted, and `limit` if more expired data may be left.
         """
 
 

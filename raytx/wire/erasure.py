@@ -38,6 +38,8 @@ class ForgetStatus(IntEnum):
     DAMAGED = 4
     # The step that has run it as a subflow may still need its value.
     PARENT_OPEN = 5
+    # The request is stored, and the log carries it out after the last late rollback.
+    POSTPONED = 6
 
 
 class ForgetRequest(Wire, frozen=True):

@@ -651,6 +651,8 @@ class ActKind(IntEnum):
     CANCEL_CHILDREN = 14
     # Recorded on each descendant that could still start `Act.flow`; see `cancelled_series`.
     CANCEL_SERIES = 15
+    # An erasure that must wait for late rollbacks. A FORGET follows it.
+    FORGET_LATER = 16
 
 
 class ActRequest(Wire, frozen=True):

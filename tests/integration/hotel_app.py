@@ -193,7 +193,7 @@ turns = Turns()
 ONCE = RetryPolicy(attempts_max=1)
 
 
-def _flow(hotel, name, *, falls_back=False):
+def _flow(hotel, name, *, falls_back=False, sleeps=True):
     async def book(tx: Tx, stay: Stay) -> None:
         await turns.take(tx, f"{name}/{stay.trouble}")
         try:
@@ -201,7 +201,8 @@ def _flow(hotel, name, *, falls_back=False):
         except StepError:
             if not falls_back:
                 raise
-            await tx.sleep(timedelta(days=1))
+            if sleeps:
+                await tx.sleep(timedelta(days=1))
 
     return Flow(name=name, input=Stay, run=book, services=[turns, hotel])
 
@@ -213,6 +214,7 @@ app = App(
         book_and_greet,
         _flow(by_reference, "by_reference"),
         _flow(by_reference, "sleeping", falls_back=True),
+        _flow(by_reference, "without_room", falls_back=True, sleeps=False),
         _flow(ByRequest(), "by_request"),
         _flow(ById(), "by_id"),
         _flow(without_keys, "without_keys"),

@@ -1,13 +1,12 @@
 """Starts the rollbacks that `late_requests` says are due.
 
 The ledger has the request, but only the log knows the transaction's identity and the reason for its
-abort. So the service asks a shard for the rollback's message again. A flow that has slept for
-longer than the retention period leaves the log as soon as it ends, so the service also keeps the
-first message in memory.
+abort. So the service asks a shard for the rollback's message again. The log keeps the transaction
+for that; see `needed_transactions`.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -18,13 +17,13 @@ from raytx.actors.runtime.inquiries.wounds import ServiceParts
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.rounds.round_runner import RoundRunner
 from raytx.actors.runtime.steps.ledger import Key
-from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.errors import IndefiniteError
 from raytx.shared_policy import late_requests
 from raytx.shared_policy.late_requests import LateRollback
 from raytx.telemetry.event_log import log_event
-from raytx.wire.messages import Command, Inquiry, Kind
+from raytx.wire.messages import Kind
 
 LOOK_EVERY_S = 1.0
 
@@ -62,36 +61,26 @@ class LateRollbacks:
         self._wall_ms = wall_ms
         self._admit = admit
         self._tries: dict[Key, _Tries] = {}
-        self._first_messages: dict[Key, Command] = {}
         self._task: asyncio.Task[None] | None = None
 
-    def attend(self, outcomes: Iterable[Handled] = ()) -> None:
-        """Look after the stored repeats, to which a round with these outcomes may have added."""
-        if not self._store.late_rollbacks:
-            return
-        for outcome in outcomes:
-            if outcome.work.may_arrive_late and outcome.work.command.kind is Kind.ROLLBACK:
-                command = outcome.work.command
-                self._first_messages[command.transaction, command.step] = command
-        if self._task is None or self._task.done():
+    def attend(self) -> None:
+        """Look after the stored repeats, to which a round may have added."""
+        if self._store.late_rollbacks and (self._task is None or self._task.done()):
             self._task = self._parts.spawn(self._run())
 
     async def _run(self) -> None:
         while self._store.late_rollbacks:
             await asyncio.sleep(LOOK_EVERY_S)
-            self._forget_finished()
             due = self._due()
-            if failed := [key for key in due if self._tries[key].begun >= late_requests.TRIES_MAX]:
+            if failed := [key for key in due if self._is_given_up(key)]:
                 await self._give_up(failed)
             elif due:
                 await self._begin(due)
         self._tries = {}
-        self._first_messages = {}
 
-    def _forget_finished(self) -> None:
-        repeats = self._store.late_rollbacks
-        messages = self._first_messages.items()
-        self._first_messages = {key: command for key, command in messages if key in repeats}
+    def _is_given_up(self, key: Key) -> bool:
+        repeat, begun, _ = self._tries[key]
+        return late_requests.is_given_up(repeat, begun, self._wall_ms())
 
     def _due(self) -> list[Key]:
         now_ms = self._wall_ms()
@@ -118,23 +107,10 @@ class LateRollbacks:
             repeat, begun, _ = self._tries[key]
             again_ms = self._wall_ms() + late_requests.retry_ms(begun + 1)
             self._tries[key] = _Tries(repeat, begun + 1, again_ms)
-        answered = (command for bundle in answers for command in bundle.commands)
-        commands = self._or_first_messages(inquiries, answered)
+        commands = (command for bundle in answers for command in bundle.commands)
         rollbacks = (command for command in commands if command.kind is Kind.ROLLBACK)
         if works := [Work(command, "", is_late_rollback=True) for command in rollbacks]:
             self._admit(works)
-
-    def _or_first_messages(
-        self, inquiries: Iterable[Inquiry], answers: Iterable[Command]
-    ) -> Iterator[Command]:
-        """Yield the answer to each inquiry, or else its step's first rollback, if that is known."""
-        answered = {(command.transaction, command.step): command for command in answers}
-        for inquiry in inquiries:
-            key = (inquiry.transaction, inquiry.step)
-            if key in answered:
-                yield answered[key]
-            elif first := self._first_messages.get(key):
-                yield replace(first, epoch=inquiry.epoch)
 
     async def _give_up(self, keys: list[Key]) -> None:
         await self._parts.writer.result(partial(self._store.drop_late_rollbacks, keys))

@@ -30,7 +30,9 @@ def _advance(store: Store, locks: LockTable | None, request: EraseRequest) -> st
             # A carried vote is not in the database, but its rollback would store its content.
             if locks and (txn := next(filter(locks.rows_of, request.transactions), None)):
                 return f"it has not released the locks of {txn} yet"
-            store.remember_late_rows(request.transactions)
+            # The log has looked for these, but a prepare may have arrived after the end.
+            if late := {txn for txn, _ in store.late_rollbacks}.intersection(request.transactions):
+                return f"it has not finished the late rollbacks of {min(late)} yet"
             return erase_ledger_rows(tables, request.transactions)
         # An idle service still has expired rows, which no operator can select any more.
         store.begin()

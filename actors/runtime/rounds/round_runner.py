@@ -540,7 +540,6 @@ class RoundRunner:
         repeat = self._store.late_rollbacks.get(key)
         if repeat is None:
             return ledger.ack(command, row)
-        row = self._store.unerased.get(key, row)
         if row is None or row.request == ERASED or command.resolved:
             this_round.late_rollbacks[key] = None
             return ledger.ack(command, row)

@@ -114,8 +114,6 @@ class Store:
         # The finished steps whose rollback must be repeated. They are stored among the notes, and
         # any thread may copy them. Their ledger rows outlast the retention period.
         self.late_rollbacks: dict[Key, LateRollback] = {}
-        # The rows of those steps as they were before an erasure. They are only kept in memory.
-        self.unerased: dict[Key, Row] = {}
         self._late_changes: Mapping[Key, LateRollback | None] = {}
         # None of their transactions began earlier.
         self._late_since_ms = 0
@@ -162,12 +160,6 @@ class Store:
     def change_late_rollbacks(self, repeats: Mapping[Key, LateRollback | None]) -> None:
         """Add repeats to the next `write`; None deletes one."""
         self._late_changes = repeats
-
-    def remember_late_rows(self, transactions: Iterable[str]) -> None:
-        """Keep the requests that late rollbacks need, before these transactions are erased."""
-        erased = set(transactions)
-        keys = {key for key in self.late_rollbacks if key[0] in erased} - self.unerased.keys()
-        self.unerased.update((key, row) for key, row in self.load(keys).items() if key in keys)
 
     def drop_late_rollbacks(self, keys: Sequence[Key]) -> None:
         """Delete repeats in a commit of their own. Raises like `commit`."""
@@ -400,7 +392,6 @@ class Store:
         for key, repeat in repeats.items():
             if repeat is None:
                 self.late_rollbacks.pop(key, None)
-                self.unerased.pop(key, None)
                 continue
             began_ms = began_ms_of(key[0])
             if not self.late_rollbacks or began_ms < self._late_since_ms:

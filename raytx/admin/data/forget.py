@@ -5,12 +5,13 @@ A webhook that is sent after an erasure lacks the transaction's results too.
 
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from raytx.admin.action_results import ActionResult, ActionStatus, Selected
 from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX
 from raytx.orchestrator.transaction_log.queries import (
@@ -31,7 +32,7 @@ Progress = Callable[[str, int, int], None]
 POLL_S: Final = 0.05
 # Only a few flows are loaded at once, because the records of one flow can take 16 MiB.
 _LOADED_AT_ONCE: Final = 32
-REFUSALS: Final = {
+_REFUSALS: Final = {
     ForgetStatus.OPEN: (
         ErrorCode.STILL_OPEN,
         "it has not ended: wait for it or cancel it, and then forget it",
@@ -102,6 +103,36 @@ def notes_on_links(log: LogReader, selected: list[str]) -> dict[str, str]:
             if parts:
                 notes[stored.begun.transaction] = "; ".join(parts)
     return notes
+
+
+def result_of(
+    match: Selected,
+    status: ForgetStatus,
+    notes: Mapping[str, str],
+    late_at: Mapping[str, Collection[str]],
+    *,
+    dry_run: bool,
+) -> ActionResult:
+    """`notes` comes from `notes_on_links`, and `late_at` from `late_services`."""
+    if status in _REFUSALS:
+        return match.result(ActionStatus.REFUSED, *_REFUSALS[status])
+    done = ActionStatus.DONE
+    parts = [notes.get(match.transaction, "")]
+    if status is ForgetStatus.POSTPONED:
+        done = ActionStatus.PENDING
+        parts.insert(0, _note_on_late_rollbacks(late_at.get(match.transaction, ())))
+    return match.result(
+        ActionStatus.DRY_RUN if dry_run else done, "", "; ".join(filter(None, parts))
+    )
+
+
+def _note_on_late_rollbacks(services: Collection[str]) -> str:
+    """Explain a postponed erasure. The services are unknown if the transaction has just ended."""
+    where = f" at {', '.join(sorted(services))}" if services else ""
+    return (
+        f"all its content stays until its late rollbacks{where} have run, normally within ten "
+        "minutes; it is then erased automatically"
+    )
 
 
 def _links_of(stored: StoredTransaction) -> dict[str, set[str]]:

@@ -325,8 +325,10 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
             act.act for act in self.contents.acts.values() if act.act.transaction in transactions
         ]
 
-    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
-        expired = sorted(self.contents.expired(watermark_ms))[:limit]
+    def purge(
+        self, watermark_ms: int, acts_before_ms: int, limit: int, exempt: Collection[str]
+    ) -> int:
+        expired = sorted(set(self.contents.expired(watermark_ms)).difference(exempt))[:limit]
         older = list(self.contents.acts.values())[:-1]
         self._purged = expired, [act.number for act in older if act.stored_ms < acts_before_ms]
         return len(expired)

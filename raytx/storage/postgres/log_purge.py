@@ -2,7 +2,7 @@
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import starmap
 from typing import Final
 
@@ -51,6 +51,7 @@ class LogPurge:
     """Implements `Purgeable` for the log."""
 
     def __init__(self, store: StoreEntry) -> None:
+        self.exempt: Collection[str] = ()
         self._store = store
 
     def prepare(
@@ -86,7 +87,8 @@ class LogPurge:
             f"UNION {select} ended_ms - began_ms > {LATE_MS} AND ended_ms >= ?",
             [*bounds_of(day.first) * 3, oldest_id(watermark_ms), watermark_ms],
         )
-        return [txn for (txn,) in rows]
+        rows += connection.rows_in(f"{select} txn IN", list(self.exempt))
+        return [txn for (txn,) in set(rows)]
 
     def drop_others(
         self, connection: PostgresConnection, day: Partition, kept: Sequence[str], /
@@ -118,7 +120,7 @@ class LogPurge:
             f"AND txn NOT IN ({UNSETTLED}) AND {IS_UNRELATED}",
             [page.after, page.last, watermark_ms, oldest_id(watermark_ms)],
         )
-        expired = [txn for (txn,) in rows]
+        expired = [txn for (txn,) in rows if txn not in self.exempt]
         if expired:
             self._delete(connection, page.span, expired)
         # Earlier releases have left unused terms too.

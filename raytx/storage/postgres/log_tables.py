@@ -1,7 +1,7 @@
 """The transaction log's tables in PostgreSQL: how they are written. `log_purge.py` purges them."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from raytx.storage.log_rows import (
@@ -101,13 +101,16 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         stored = complete_heads(self, heads, self._long_flows.load(transactions, rows))
         return LookedUp(bindings_in(bound), spent_in(spent, keys), stored, sizes)
 
-    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
+    def purge(
+        self, watermark_ms: int, acts_before_ms: int, limit: int, exempt: Collection[str]
+    ) -> int:
         has_more = False
 
         def forget(connection: PostgresConnection) -> None:
             nonlocal has_more
             self._identify(connection)
             connection.rows(FORGET_ACTS, [acts_before_ms, limit])
+            self._log_purge.exempt = exempt
             has_more = self._expiry.step(connection, self._layout, watermark_ms)
 
         self._expire(forget)
@@ -129,7 +132,8 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         self._recent = RecentOrders()
         super()._take_over(connection, run)
         self._is_identified = are_identified(connection) or self._identify(connection)
-        self._expiry = Expiry(self._store, "transactions", LogPurge(self._store))
+        self._log_purge = LogPurge(self._store)
+        self._expiry = Expiry(self._store, "transactions", self._log_purge)
 
     def _report_loss(self, connection: PostgresConnection) -> None:
         """Also list the lost orders, which no other process knows."""

@@ -253,7 +253,9 @@ class PostgresTables(Tables, PostgresSql):
             return ""
         return f"the database, for {waited_s:.0f} s: {self._problem or NO_ANSWER}"
 
-    def rewrite(self, statements: Mapping[str, Sequence[Columns]], meta: Mapping[str, int]) -> None:
+    def rewrite(
+        self, statements: Mapping[str, Sequence[Columns]], meta: Mapping[str, int | bytes]
+    ) -> None:
         """See `ErasableTables`."""
 
         def run(connection: PostgresConnection) -> None:

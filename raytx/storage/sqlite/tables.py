@@ -244,7 +244,7 @@ class SqliteTables(Tables):
     def waiting_for(self) -> str:
         return COMPACTION if self._compaction.is_running else ""
 
-    def rewrite(self, statements: Rewrites, meta: Mapping[str, int]) -> None:
+    def rewrite(self, statements: Rewrites, meta: Mapping[str, int | bytes]) -> None:
         """See `ErasableTables`."""
         self.begin()
         try:
@@ -332,13 +332,15 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         keys = [row[:2] for row in changes.keys]
         self._write(replace(changes, records=records, keys=keys))
 
-    def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
-        forgotten = self._forget_transactions(watermark_ms, limit)
+    def purge(
+        self, watermark_ms: int, acts_before_ms: int, limit: int, exempt: Collection[str]
+    ) -> int:
+        forgotten = self._forget_transactions(watermark_ms, limit, exempt)
         self._compact(watermark_ms, 4 * limit)
         self._execute(FORGET_ACTS, [(acts_before_ms, limit)])
         return forgotten
 
-    def _forget_transactions(self, watermark_ms: int, limit: int) -> int:
+    def _forget_transactions(self, watermark_ms: int, limit: int, exempt: Collection[str]) -> int:
         """Delete ended transactions below the watermark; returns how many.
 
         `_compact` deletes the records of these transactions later. Records that `_compact` has
@@ -346,13 +348,14 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         """
         base: int = self.meta("base_sequence")
         oldest = oldest_id(watermark_ms)
-        rows = self.sql.rows(
+        found = self.sql.rows(
             "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM transactions "
             "WHERE txn > ? AND txn < ? AND ended_sequence > 0 AND ended_ms < ? "
             "AND txn NOT IN (SELECT txn FROM resolutions WHERE awaited > 0) "
             f"AND {IS_UNRELATED} ORDER BY txn LIMIT ?",
-            (self._purged_to, oldest, watermark_ms, oldest, limit),
+            (self._purged_to, oldest, watermark_ms, oldest, limit + len(exempt)),
         )
+        rows = [row for row in found if row[0] not in exempt][:limit]
         self._purged_to = rows[-1][0] if len(rows) == limit else ""
         forgotten = [(txn,) for txn, *_ in rows]
         kept = [

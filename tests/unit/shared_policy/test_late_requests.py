@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.shared_policy.late_requests import first_repeat, next_repeat
+from raytx.shared_policy.late_requests import first_repeat, is_given_up, next_repeat
 
 
 @pytest.mark.parametrize(
@@ -24,3 +24,10 @@ def test_the_times_of_the_repeats(call_ms_max, expected_s):
 
 def test_a_repeat_that_began_early_and_answered_late_is_not_the_last():
     assert next_repeat(first_repeat(0, 100), 900_000, 100).due_ms == 600_000
+
+
+def test_a_repeat_is_given_up_after_a_day_even_if_no_process_runs_for_that_long():
+    repeat = first_repeat(0, 100)
+    assert not is_given_up(repeat, 100, repeat.due_ms + 86_399_999)
+    assert not is_given_up(repeat, 9, repeat.due_ms + 86_400_000)
+    assert is_given_up(repeat, 10, repeat.due_ms + 86_400_000)

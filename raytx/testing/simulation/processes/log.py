@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from zlib import crc32
 
@@ -15,6 +15,7 @@ from raytx.orchestrator.transaction_log.actor import (
     LogSpec,
     TransactionLog,
 )
+from raytx.orchestrator.transaction_log.needed_transactions import Needed
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.storage.log_lookups import LogLookups
 from raytx.storage.memory.log_tables import LogContents
@@ -86,6 +87,9 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         """A simulation has no failovers."""
         return []
 
+    def with_late_rollbacks(self, _spec: LogSpec) -> Collection[str]:
+        return self._with_late_rollbacks()
+
     def wrote(self) -> None:
         self.contents = self.cluster.stores.read_log(self._store.tables)
         self._note_decisions(self.contents.transactions.values())
@@ -113,11 +117,16 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def _purge(self, store: LogStore) -> None:
         """Purge earlier than the actor would, because the protocol must not rely on a delay."""
+        needed = Needed(self._with_late_rollbacks())
         with suppress(StoreFullError):
             # Purge twice. The first call makes the watermark durable, and the second deletes the
             # rows below the watermark.
-            store.purge(self.wall_ms(), PURGE_LIMIT)
-            store.purge(self.wall_ms(), PURGE_LIMIT)
+            store.purge(self.wall_ms(), PURGE_LIMIT, needed)
+            store.purge(self.wall_ms(), PURGE_LIMIT, needed)
+
+    def _with_late_rollbacks(self) -> set[str]:
+        stores = self.cluster.stores
+        return {txn for name in self.cluster.app.by_service for txn in stores.late_rollbacks(name)}
 
     def _note_decisions(self, transactions: Iterable[StoredTransaction]) -> None:
         for stored in transactions:

@@ -15,6 +15,7 @@ from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.admin.audit.auditor import audit_snapshots
 from raytx.application.app import App
 from raytx.application.participant import LedgerReader, StepState
+from raytx.orchestrator.transaction_log.needed_transactions import late_rollbacks_in
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.storage.log_lookups import LogLookups, SqlLookups
 from raytx.storage.log_rows import bound_to, decode_record, digest_of_key, load_stored
@@ -29,6 +30,7 @@ from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.database_model import DatabaseModel
 from raytx.testing.simulation.stores.journal_sql import JournalSql
+from raytx.wire.messages import Kind
 from raytx.wire.records import Decided
 
 
@@ -113,6 +115,10 @@ class Stores(ABC):
     @abstractmethod
     def read_sql(self, name: str) -> StoreSnapshot:
         """Return a role's tables, which must be closed before the next simulated event."""
+
+    @abstractmethod
+    def late_rollbacks(self, name: str) -> list[str]:
+        """Return the transaction of each late rollback that a service has stored."""
 
     @abstractmethod
     def read_state(self, name: str) -> dict[str, Any]: ...
@@ -218,6 +224,10 @@ class JournalStores(Stores):
     def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
         history = self._world.app.by_service[name].local_history(self.journals[name])
         return (row for row in history if transaction in (None, row.transaction))
+
+    def late_rollbacks(self, name: str) -> list[str]:
+        calls = ServiceContents.of(self.journals[name]).calls.values()
+        return [txn for txn, _step, kind, *_ in calls if kind == Kind.ROLLBACK]
 
     def read_state(self, name: str) -> dict[str, Any]:
         rows = ServiceContents.of(self.journals[name]).state.values()
@@ -339,6 +349,10 @@ class SqlStores(Stores):
     def history_of(self, name: str, transaction: str | None = None) -> Iterator[StepState]:
         with closing(self.read_service(name)) as reader:
             return iter([row for row in reader.states() if transaction in (None, row.transaction)])
+
+    def late_rollbacks(self, name: str) -> list[str]:
+        with closing(self._read(name)) as sql:
+            return [txn for txn, _ in late_rollbacks_in(sql)]
 
     def read_state(self, name: str) -> dict[str, Any]:
         with closing(self._read(name)) as sql:

@@ -10,6 +10,7 @@ from typing import TypeVar
 import msgspec
 
 from raytx.orchestrator.transaction_log.actor import LogSpec
+from raytx.orchestrator.transaction_log.needed_transactions import Needed
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.storage.tables import Owner
 from raytx.testing.simulation.decoders import APPEND
@@ -141,7 +142,9 @@ class CheckedLog(SimulatedLog):
         assert eraser is not None
         eraser._services = partial(dict.fromkeys, self.cluster.app.by_service, True)  # type: ignore[assignment]
 
-    def _forget(self, forget: Callable[..., T], request: ForgetRequest, now_ms: int) -> T:
+    def _forget(
+        self, forget: Callable[..., T], request: ForgetRequest, needed: Needed, now_ms: int
+    ) -> T:
         """Copy the content of the ended transactions before it is erased."""
         stores = self.cluster.stores
         kept = self.cluster.erasures
@@ -150,7 +153,7 @@ class CheckedLog(SimulatedLog):
             with closing(stores.read_service(name)) as reader:
                 for txn in new:
                     kept.rows.setdefault(txn, []).extend(reader.rows(txn))
-        return forget(request, now_ms)
+        return forget(request, needed, now_ms)
 
     def _check_durable(self, transaction: str) -> None:
         """Check that an ended transaction has synced rows; audits, erasure and purges need them."""

@@ -160,7 +160,7 @@ async def test_appends_wait_for_at_most_one_step_of_a_purge(
     gate = threading.Semaphore(0)
     limits = []
 
-    def purge(_store: LogStore, _now_ms: int, limit: int) -> int:
+    def purge(_store: LogStore, _now_ms: int, limit: int, _needed: object) -> int:
         limits.append(limit)
         started.set()
         gate.acquire(timeout=WAIT_S)
