@@ -386,6 +386,8 @@ KEPT = {
     *("identity", "receipt_name", "parent_name", "doubted_sagas", "served", "marks"),
     # These are digests of a key and its fingerprint.
     *("caller_identity", "parent_identity"),
+    # The names of flows.
+    "cancelled_series",
     # A redrive's fixed words, and the id of its new attempt.
     *("include", "redriven_as"),
     # A fixed word, a step's name, and a step's name with a four-byte digest of its request.
