@@ -38,7 +38,7 @@ SECTIONS: Final = {
     "Flows": """Flow Tx Subflow Event ReceivedEvent Abort StepError StepFailed WaitTimeout
         RetryPolicy Turns BatchResult""",
     "Services": """SerializableService State Refused TooLittle Hold DatabaseService DjangoService
-        WebService Web Service Call NotYet RateLimit RateLimited
+        WebService Web Service Call NotYet NotSent RateLimit RateLimited
         HttpService backward_compatible ServiceAudit""",
     "Apps": "App Schedule Settings",
     "Errors": """RaytxError DefiniteError RefusedForNowError OverloadedError IndefiniteError

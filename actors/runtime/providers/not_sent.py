@@ -1,0 +1,16 @@
+"""How a handler declares that its call has sent nothing. Every other call counts as sent."""
+
+
+class NotSent(ConnectionError):  # noqa: N818 - reads as the call's result, like `Refused`
+    """Raise this in a provider's handler if the call has sent nothing. The step is retried.
+
+    The call counts as an outage, but it does not age the step's idempotency key, and needs no
+    rollback. It says nothing about the step's earlier calls.
+
+    Raise it only if the handler's first request could not connect, and with redirects and the
+    client's own retries turned off. raytx cannot verify this: after a request that did arrive, it
+    may skip a refund or repeat a payment.
+    """
+
+    def __str__(self) -> str:
+        return super().__str__() or str(self.__cause__ or "") or "the call has sent nothing"
