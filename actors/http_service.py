@@ -28,6 +28,7 @@ from pydantic import BaseModel, RootModel, ValidationError
 
 from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.providers.not_sent import NotSent
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.service import Service
 from raytx.errors import DefiniteError, ErrorCode, config_error
@@ -35,6 +36,7 @@ from raytx.extras import install_extra
 from raytx.rpc.http_connections import (
     Connections,
     HttpAnswer,
+    NoConnectionError,
     Signer,
     UnknownEffectError,
     configured_proxy,
@@ -83,7 +85,8 @@ class HttpService(Service):
         keys_kept_ms: how long the service remembers an idempotency key, in ms or as a `timedelta`;
             30 minutes by default.
         transport: a transport for the HTTP library httpx2, such as a fake for tests or one with a
-            client certificate.
+            client certificate. A request that cannot connect counts as `NotSent`, unless this is a
+            class of your own, which may have retried. That class can raise `NotSent` itself.
         rate_limit: how many requests the service accepts, as in `RateLimit(calls_per_s=20)`.
 
     Raises:
@@ -264,7 +267,10 @@ class _Participant:
         }
         if self._signer is not None:
             headers |= self._signer.headers(call.idempotency_key, int(time.time()), body)
-        return await self._connections.send(headers, body, name=message)
+        try:
+            return await self._connections.send(headers, body, name=message)
+        except NoConnectionError as error:
+            raise NotSent from error
 
     def _describe(self, status: int) -> str:
         """Describe an unexpected HTTP status."""

@@ -24,6 +24,7 @@ import idna
 from pydantic import SecretStr
 
 from raytx.actors.models import Identifier, RefusalCode
+from raytx.actors.runtime.providers.not_sent import NotSent
 from raytx.actors.service import Refused, State
 from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent, confirmation
 from raytx.errors import config_error
@@ -116,7 +117,8 @@ class MailServer:
             None if the server has accepted the message, or the reason for a permanent rejection.
 
         Raises:
-            OSError: the server cannot be reached or does not answer.
+            NotSent: the server cannot be reached.
+            OSError: the server does not answer.
             smtplib.SMTPException: the server reports a temporary failure, or rejects the login or
             the sender.
         """
@@ -145,16 +147,8 @@ class MailServer:
     @contextmanager
     def _session(self, domain: str) -> Iterator[smtplib.SMTP]:
         parts = self._parts()
-        port = parts.port or _PORTS[parts.scheme]
-        host = parts.hostname or ""
         context = ssl.create_default_context()
-        if parts.scheme == "smtps":
-            server: smtplib.SMTP = smtplib.SMTP_SSL(
-                host, port, domain, timeout=ANSWER_S_MAX, context=context
-            )
-        else:
-            server = smtplib.SMTP(host, port, domain, timeout=ANSWER_S_MAX)
-        with closing(server):
+        with closing(_connect(parts, domain, context)) as server:
             if parts.scheme == "smtp" and parse_qs(parts.query).get("starttls") != ["no"]:
                 server.starttls(context=context)
             server.ehlo_or_helo_if_needed()
@@ -247,6 +241,20 @@ class _Sends:
         if self._by_id.get(message_id) is send:
             del self._by_id[message_id]
         return send.result()
+
+
+def _connect(url: SplitResult, domain: str, context: ssl.SSLContext) -> smtplib.SMTP:
+    port = url.port or _PORTS[url.scheme]
+    host = url.hostname or ""
+    try:
+        if url.scheme == "smtps":
+            return smtplib.SMTP_SSL(host, port, domain, timeout=ANSWER_S_MAX, context=context)
+        return smtplib.SMTP(host, port, domain, timeout=ANSWER_S_MAX)
+    except ssl.SSLCertVerificationError:
+        # This is a mistake in the settings, and `NotSent` would report an outage.
+        raise
+    except OSError as error:
+        raise NotSent from error
 
 
 def _mailbox(address: str) -> str:

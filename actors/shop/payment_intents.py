@@ -18,7 +18,8 @@ The design follows from https://docs.stripe.com/api/idempotent_requests:
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import contextmanager
 from http import HTTPStatus
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
@@ -27,6 +28,7 @@ from urllib.parse import urlencode, urlsplit
 from pydantic import SecretStr
 
 from raytx.actors.models import RefusalCode
+from raytx.actors.runtime.providers.not_sent import NotSent
 from raytx.actors.service import NotYet, Refused
 from raytx.errors import config_error
 from raytx.extras import install_extra
@@ -34,6 +36,7 @@ from raytx.retry import CALL_MS_MAX
 from raytx.rpc.http_connections import (
     Connections,
     HttpAnswer,
+    NoConnectionError,
     UnknownEffectError,
     configured_proxy,
     is_http_url,
@@ -117,7 +120,8 @@ class PaymentIntents:
         if currency in _OTHER_UNITS:
             return Refused(RefusalCode.PAYMENT_REFUSED, f"{currency} is not supported")
         card = {"type": "card", "card[token]": card_token.get_secret_value()}
-        method = await self._send("payment_methods", card, f"{key}-card")
+        with _first_request():
+            method = await self._send("payment_methods", card, f"{key}-card")
         if "error" in method:
             return _refused(method["error"])
         payment = await self._create(key, amount_minor, currency)
@@ -135,7 +139,8 @@ class PaymentIntents:
 
     async def capture(self, payment: str) -> Refused | None:
         """Capture the held money, at most once."""
-        return await self._change(payment, "capture", "succeeded")
+        with _first_request():
+            return await self._change(payment, "capture", "succeeded")
 
     async def cancel(self, payment: str) -> None:
         """Release the money that is held; the payment can never be confirmed again."""
@@ -178,7 +183,8 @@ class PaymentIntents:
         Returns None once the refund has succeeded, and `NotYet` while it is pending. `is_old` means
         that the provider may have forgotten the key.
         """
-        found = await self._send(f"payment_intents/{payment}")
+        with _first_request():
+            found = await self._send(f"payment_intents/{payment}")
         if found.get("status") == "requires_capture":
             # Refunding an uncaptured payment would release the entire hold.
             return NotYet(f"{payment} is held but not captured yet")
@@ -301,6 +307,15 @@ class PaymentIntents:
         if not is_valid or _is_mistake(found):
             raise UnknownEffectError(f"{what}: answered {answer.status} with an unrecognized body")
         return found
+
+
+@contextmanager
+def _first_request() -> Iterator[None]:
+    """Tell raytx that a handler has sent nothing if the block's only request cannot connect."""
+    try:
+        yield
+    except NoConnectionError as error:
+        raise NotSent from error
 
 
 def _document(answer: HttpAnswer) -> dict[str, Any]:

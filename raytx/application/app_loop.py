@@ -98,7 +98,7 @@ def _app_loop() -> asyncio.AbstractEventLoop:
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """Ray makes uvloop the default, but `sent_requests` sees only the writes of asyncio's loop."""
+    """Avoid uvloop, which hides whether the app has given the loop a default executor."""
     return asyncio.SelectorEventLoop()
 
 

@@ -22,6 +22,7 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 from functools import partial
 from time import monotonic
+from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes, urlsplit
 
@@ -61,6 +62,10 @@ class UnknownEffectError(IndefiniteError):
         super().__init__(ErrorCode.SERVICE_ERROR, message)
         self.response = response
         self.retry_after_ms = response.retry_after_ms if response else 0
+
+
+class NoConnectionError(UnknownEffectError):
+    """A request could not connect, and so was not sent. An earlier request may have been."""
 
 
 class HttpAnswer(NamedTuple):
@@ -173,7 +178,8 @@ class Connections:
                 problem = f"no connection: {error}"
             else:
                 problem = f"no whole answer: {error}"
-            raise UnknownEffectError(f"{name} at {self.origin}: {problem}") from error
+            kind = NoConnectionError if self._is_unsent(error) else UnknownEffectError
+            raise kind(f"{name} at {self.origin}: {problem}") from error
 
     async def aclose(self) -> None:
         """Close the connections now, instead of when the event loop shuts down."""
@@ -181,6 +187,14 @@ class Connections:
         self._open = None
         if opened is not None:
             await opened.senders.aclose()
+
+    def _is_unsent(self, error: httpx2.TransportError) -> bool:
+        """Another transport than httpx2's own may have retried, or followed a redirect."""
+        import httpx2  # noqa: PLC0415 - as above
+
+        plain = (NoneType, httpx2.AsyncHTTPTransport, httpx2.MockTransport)
+        unconnected = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError)
+        return type(self._given) in plain and isinstance(error, unconnected)
 
     async def _sender(self) -> _Sender:
         """Return the running event loop's sender, since loops cannot share connections."""

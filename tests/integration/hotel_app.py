@@ -11,7 +11,19 @@ from pathlib import Path
 import anyio.to_thread
 from pydantic import BaseModel
 
-from raytx import AbortReason, App, Call, Flow, Refused, RetryPolicy, Service, StepError, Turns, Tx
+from raytx import (
+    AbortReason,
+    App,
+    Call,
+    Flow,
+    NotSent,
+    Refused,
+    RetryPolicy,
+    Service,
+    StepError,
+    Turns,
+    Tx,
+)
 
 CALL_MS = 1_500
 POLL_S = 0.01
@@ -89,7 +101,7 @@ class ByReference(Service):
         is_first = not books.calls("prepare")
         books.note("prepare", call.reference)
         if stay.trouble == "refused_connection":
-            raise ConnectionRefusedError
+            raise NotSent
         if stay.trouble == "blocking":
             time.sleep(2 * CALL_MS / 1_000)  # noqa: ASYNC251 - the mistake
         elif is_first and stay.trouble == "thread":
@@ -133,7 +145,7 @@ class ById(Service):
         is_first = not books.calls("prepare")
         books.note("prepare", call.idempotency_key)
         if stay.trouble == "refused_connection":
-            raise ConnectionRefusedError
+            raise NotSent
         if is_first and stay.trouble == "thread":
             books.hold_late(call.idempotency_key)
         if stay.trouble in ("thread", "sold_out") and not (is_first or books.rooms()):

@@ -7,7 +7,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from integration.hotel_app import HotelBooks
-from raytx import Abort, App, Call, Event, Flow, RetryPolicy, Service, State, StepError, Tx
+from raytx import Abort, App, Call, Event, Flow, NotSent, RetryPolicy, Service, State, StepError, Tx
 
 # The rollback of a machine is parked after two tries, and then retried twice a second.
 IMPATIENT = RetryPolicy(attempts_max=2, backoff_ms_max=500)
@@ -45,7 +45,7 @@ class Cloud(Service):
 
     async def prepare_machine(self, call: Call, rental: Rental) -> None:
         if rental.outage == "before":
-            raise ConnectionRefusedError
+            raise NotSent
         rental.books.hold("machine")
 
     async def rollback_machine(self, call: Call, rental: Rental, result: None) -> None:

@@ -25,6 +25,7 @@ from raytx import (
     Call,
     Event,
     Flow,
+    NotSent,
     NotYet,
     Operator,
     Refused,
@@ -78,7 +79,7 @@ class ForgetfulWallet(Service):
     def serve(self, kind, call, sale):
         if kind == self.refusing:
             self.refusals += 1
-            raise ConnectionRefusedError
+            raise NotSent
         self.calls += 1
         self.reached.append(kind)
         now_ms = self.sent_ms.pop(kind, time.time_ns() // 1_000_000)

@@ -1,78 +1,109 @@
-"""A call counts as unsent only if it could not connect, and can have sent nothing before."""
+"""A provider is down for longer than it keeps its keys, with and without `NotSent`."""
 
 import socket
 import threading
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+import time
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-import grpc
 import pytest
 
-from integration.keyless_app import UNSEEN, UNSEEN_AWAITED, VISIBLE, VISIBLE_AWAITED
+from integration.outage_app import KEYS_KEPT_MS, Order
 from integration.set_ups import SET_UPS, deployed
 from polling import WAIT_S, until
-from raytx import TransactionQuery
+from raytx import Settings, TransactionQuery
 
-APP = "integration.keyless_app:app"
+APP = "integration.outage_app:app"
+SERVICES = ["declaring", "silent"]
+# An open breaker would refuse an order before its handler is called.
+SETTINGS = Settings(breaker_failures=1_000)
 
 
-@contextmanager
-def bank(paid):
-    """Yield the ports of a bank that lists its payouts, and one that refuses connections."""
+class Teller(BaseHTTPRequestHandler):
+    def do_POST(self):
+        bank = self.server
+        now_ms = time.monotonic() * 1_000
+        if now_ms >= bank.forgets_ms.get(key := self.headers["Idempotency-Key"], 0):
+            bank.forgets_ms[key] = now_ms + KEYS_KEPT_MS
+            bank.effects.append(self.path.lstrip("/"))
+        self.send_response(204)
+        self.end_headers()
 
-    class Paying(BaseHTTPRequestHandler):
-        def do_GET(self):
-            paid.append(self.path.lstrip("/"))
-            self.send_response(204)
-            self.end_headers()
+    def log_message(self, *_):
+        pass
 
-        def log_message(self, *_):
-            pass
 
-    pay = grpc.unary_unary_rpc_method_handler(lambda way, _: paid.append(way.decode()) or b"")
-    handlers = [grpc.method_handlers_generic_handler("bank", {"pay": pay})]
-    compiled = grpc.server(ThreadPoolExecutor(1), handlers)
-    with ThreadingHTTPServer(("127.0.0.1", 0), Paying) as server, socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        ports = {"bank": server.server_port, "grpc_bank": compiled.add_insecure_port("127.0.0.1:0")}
-        compiled.start()
+class Bank(ThreadingHTTPServer):
+    """Refuses connections until it is opened."""
+
+    request_queue_size = 64
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Teller, bind_and_activate=False)
+        self.server_bind()
+        self.effects = []
+        self.forgets_ms = {}
+
+    @contextmanager
+    def opened(self):
+        self.server_activate()
+        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
         try:
-            yield ports, closed.getsockname()[1]
+            yield
         finally:
-            compiled.stop(0).wait()
-            server.shutdown()
+            self.shutdown()
+
+
+def forgotten(client):
+    found = client.transactions(TransactionQuery(parked=True)).answer(WAIT_S)
+    steps = ((one.key, step) for one in found for step in one.parked_steps)
+    return {key: step.message for key, step in steps if step.code == "E_KEY_FORGOTTEN"}
+
+
+def still_open(client):
+    return {one.key for one in client.transactions(TransactionQuery(state="open")).answer(WAIT_S)}
+
+
+def submit(client, flow, service, name, **fields):
+    order = Order(name=f"{service}/{name}", service=service, **fields)
+    return client.submit(flow, order, key=order.name, deadline_ms=WAIT_S * 1_000)
 
 
 @pytest.mark.parametrize("set_up", SET_UPS)
-def test_only_a_call_that_can_have_sent_nothing_is_repeated(set_up, request, tmp_path, postgres):
-    visible = [*VISIBLE, *VISIBLE_AWAITED]
-    every = [*visible, *UNSEEN, *UNSEEN_AWAITED]
-    if set_up != "on Ray":
-        every.remove("ray")
-    paid = []
+def test_a_long_outage_parks_only_the_calls_that_may_have_been_sent(set_up, request):
+    with Bank() as bank, deployed(APP, set_up, request, SETTINGS) as client:
+        port = bank.server_port
+        for service in SERVICES:
+            submit(client, "charge", service, "patient", bank=port)
+            submit(client, "pay_out", service, "payout", bank=port)
+        hurried = [
+            submit(client, "charge", one, "hurried", bank=port, attempts_max=2) for one in SERVICES
+        ]
+        assert not any(handle.outcome(WAIT_S).committed for handle in hurried)
+        parked = {"silent/patient", "silent/payout", "silent/hurried"}
+        until(lambda: set(forgotten(client)) >= parked)
+        time.sleep(KEYS_KEPT_MS / 1_000)
+        with bank.opened():
+            until(lambda: still_open(client) == set(forgotten(client)))
+        messages = forgotten(client)
+    assert set(messages) == parked
+    assert all("`raytx.NotSent`" in message for message in messages.values())
+    assert sorted(bank.effects) == ["charge/declaring/patient", "pay_out/declaring/payout"]
 
-    def tries(folder):
-        return {file.name: file.stat().st_size for file in (tmp_path / folder).iterdir()}
 
-    def parked():
-        found = client.transactions(TransactionQuery(parked=True)).answer(WAIT_S)
-        return {one.key: step.code for one in found for step in one.parked_steps}
-
-    def start(folder, ways, **more):
-        (tmp_path / folder).mkdir()
-        for way in ways:
-            payout = {"way": way, "receipts": closed, "tries": str(tmp_path / folder), **more}
-            client.start("pay_out", payout, key=f"{folder}/{way}").answer(WAIT_S)
-
-    with bank(paid) as (ports, closed), deployed(APP, set_up, request) as client:
-        start("refused", visible)
-        start("paid", every, **ports, database=postgres.url)
-        until(lambda: len(parked()) >= len(every) or max(tries("paid").values(), default=0) > 1)
-        assert tries("paid") == dict.fromkeys(every, 1)
-        until(lambda: Counter(paid), Counter({*every, "gather?again"} - {"psycopg"}))
-        repeated = lambda: [way for way, count in tries("refused").items() if count > 2]  # noqa: E731
-        until(lambda: len(repeated()) + len(parked()) >= len(visible) + len(every))
-        assert parked() == {f"paid/{way}": "E_KEY_FORGOTTEN" for way in every}
+@pytest.mark.parametrize("set_up", SET_UPS)
+def test_nobody_pays_twice_if_a_second_request_cannot_connect(set_up, request):
+    with (
+        Bank() as bank,
+        bank.opened(),
+        socket.socket() as closed,
+        deployed(APP, set_up, request, SETTINGS) as client,
+    ):
+        closed.bind(("127.0.0.1", 0))
+        ports = {"bank": bank.server_port, "receipts": closed.getsockname()[1]}
+        orders = [(flow, service) for flow in ("charge", "pay_out") for service in SERVICES]
+        for flow, service in orders:
+            submit(client, flow, service, flow, **ports)
+        expected = sorted(f"{flow}/{service}/{flow}" for flow, service in orders)
+        until(lambda: max(len(forgotten(client)), len(bank.effects) - 1) >= len(orders))
+    assert sorted(bank.effects) == expected

@@ -21,7 +21,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, SecretStr
 from pydantic.alias_generators import to_camel
 
-from raytx import Call, HttpService, NotYet, Refused, Saga, Service, Step
+from raytx import Call, HttpService, NotSent, NotYet, Refused, Saga, Service, Step
 from raytx.actors import http_service
 from raytx.actors.http_service import JsonObject
 from raytx.actors.runtime.providers.async_calls import CallThread
@@ -220,7 +220,7 @@ async def test_a_silent_or_missing_server_gives_an_error() -> None:
     # The socket is bound but not listening, so no other process can take the port.
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        with pytest.raises(IndefiniteError, match="no connection") as raised:
+        with pytest.raises(NotSent, match="no connection") as raised:
             await ask(award(url_of(closed)), Kind.PREPARE)
     assert is_unreachable(raised.value)
 
@@ -229,7 +229,7 @@ async def test_a_certificate_has_to_be_trusted(monkeypatch: pytest.MonkeyPatch) 
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(CERTIFICATE)
     async with served(yes(), tls=tls) as server:
-        with pytest.raises(IndefiniteError, match=r"no connection: .*certificate verify failed"):
+        with pytest.raises(NotSent, match=r"no connection: .*certificate verify failed"):
             await ask(award(server.url), Kind.PREPARE)
         monkeypatch.setenv("SSL_CERT_FILE", str(CERTIFICATE))
         assert await ask(award(server.url), Kind.PREPARE) == NOTHING

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from polling import WAIT_S
 from providers.mail_server import Mailbox, receiving
-from raytx import Refused
+from raytx import NotSent, Refused
 from raytx.actors.shop.email_notification import EmailNotification, EmailRequest, MailServer
 from raytx.errors import DefiniteError
 from raytx.testing import ServiceBench
@@ -84,7 +84,7 @@ async def test_a_permanent_refusal_parks_the_step_and_other_failures_are_retried
             await sends.ask_send(REQUEST)
         odd = await sends.ask_send(REQUEST.model_copy(update={"email": "a,b@example.org"}))
         assert "not a valid e-mail address" in odd.message
-    with pytest.raises(OSError, match="refused"):
+    with pytest.raises(NotSent, match="refused"):
         await sends.ask_send(REQUEST)
     assert mailbox.messages == []
 
