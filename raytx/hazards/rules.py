@@ -29,6 +29,7 @@ class Hazard(StrEnum):
     # Only tests find the following hazards.
     UNSTABLE_KEY = auto()
     SWALLOWED_ERROR = auto()
+    FALSE_NOT_SENT = auto()
     UNAWAITED_CALL = auto()
     UNCAPTURED_HOLD = auto()
     UNRELEASED_HOLD = auto()
@@ -174,6 +175,11 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         HazardScope.SERVICE,
         "A handler takes a lost answer for a decline, or ignores a failed capture or void.",
         "Let the client's exception escape.",
+    ),
+    Hazard.FALSE_NOT_SENT: HazardEntry(
+        HazardScope.SERVICE,
+        "A handler raises `NotSent` after a lost answer, or after an earlier request.",
+        "Raise it only if the handler's first request could not connect.",
     ),
     Hazard.UNAWAITED_CALL: HazardEntry(
         HazardScope.SERVICE,

@@ -111,7 +111,7 @@ SCRATCH_LAYERS = (
 CONTRACT_LAYERS = (
     *("report", "suspicions", "side_effects", "events", "harness", "rules"),
     *("forked", "provider_calls", "databases", "flows", "subflows", "slow_patterns", "clean_run"),
-    *("undos", "direct_undos", "rival_orders"),
+    *("undos", "direct_undos", "rival_orders", "false_not_sent"),
     *("branch", "further_runs", "further_samples", "check"),
 )
 SIMULATION_LAYERS = (
