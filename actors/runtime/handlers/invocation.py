@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import traceback
 from typing import Any, Final
 
@@ -31,9 +30,6 @@ _NO_RESULTS: Final = (Refused, NotYet)
 
 class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
     """A request that can never be prepared or performed. Its arguments are (code, message)."""
-
-    # Whether the external call that has failed in this way has left no request in flight.
-    is_at_rest = False
 
 
 class _WrongResultError(DefiniteError, TypeError):
@@ -123,8 +119,6 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
         mistake = None if command.kind is Kind.ROLLBACK else incurable_mistake(error)
         if mistake is None:
             raise
-        # The error that the handler was dealing with may be a timeout, and any task may be its own.
-        mistake.is_at_rest = error.__context__ is None and len(asyncio.all_tasks()) == 1
     if not operation.is_async:
         # Only the prepare can undo the effect of an `ask_x`, which is therefore always retried.
         raise mistake

@@ -1,4 +1,4 @@
-"""A prepare that ends with a mistake fails at once, and is undone as often as is needed."""
+"""A prepare that ends with a mistake fails at once, and is undone like an unanswered one."""
 
 import asyncio
 from pathlib import Path
@@ -45,13 +45,14 @@ class Invoices(Service):
 @pytest.mark.parametrize(
     ("before", "calls"),
     [
-        ("nothing", ["prepare", "rollback"]),
+        # raytx cannot tell this from a handler that has left a request with a thread of its SDK.
+        ("nothing", ["prepare", "rollback", "rollback"]),
         ("task", ["prepare", "rollback", "rollback"]),
         ("timeout", ["prepare", "rollback", "rollback"]),
         ("outage", ["prepare", "prepare", "rollback", "rollback"]),
     ],
 )
-def test_the_rollback_is_repeated_only_if_a_request_may_be_in_flight(tmp_path, before, calls):
+def test_the_rollback_is_repeated_because_a_request_may_be_in_flight(tmp_path, before, calls):
     invoices = Invoices()
 
     @Flow.define(services=[invoices])
