@@ -6,7 +6,19 @@ from decimal import Decimal
 import pytest
 from pydantic import BaseModel
 
-from raytx import Abort, App, Call, Flow, Refused, Service, StepError, Turns, Tx
+from raytx import (
+    Abort,
+    App,
+    Call,
+    Flow,
+    NotSent,
+    Refused,
+    RetryPolicy,
+    Service,
+    StepError,
+    Turns,
+    Tx,
+)
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.testing import Simulator, Workload, given, provider_books
 from raytx.wire.messages import Kind
@@ -80,6 +92,34 @@ def test_an_unanswered_prepare_is_repeated_and_undone_before_the_turn_passes(fau
 def test_an_abandoned_prepare_is_undone_while_its_flow_sleeps(fault):
     ended = given(app).submitted(fall_back, Trip()).provider("hotel", fault).expect("COMMITTED")
     assert states(ended) == ["released", "captured"]
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "holds"),
+    [
+        (NotSent, NotSent, []),
+        (ConnectionRefusedError, ConnectionRefusedError, ["released"]),
+        (TimeoutError, NotSent, ["released"]),
+    ],
+)
+def test_after_an_outage_only_a_prepare_that_may_have_been_sent_is_repeated(first, later, holds):
+    errors = [first, *[later] * 5]
+
+    class Unreachable(Hotel):
+        async def prepare_room(self, call: Call, guest: str, nights: int) -> Room | Refused:
+            if errors:
+                raise errors.pop(0)
+            return await super().prepare_room(call, guest, nights)
+
+    unreachable = Unreachable()
+
+    @Flow.define(services=[unreachable])
+    async def book_now(tx: Tx, trip: Trip) -> None:
+        retry = RetryPolicy(attempt_timeout_ms=10_000, attempts_max=3)
+        await tx.step(unreachable.prepare_room, trip.guest, 2, prepare_retry=retry)
+
+    ended = given(App(flows=[book_now])).submitted(book_now, Trip()).expect("ABORTED")
+    assert states(ended) == holds
 
 
 def test_the_simulator_finds_a_prepare_that_wrongly_counts_as_unsent(monkeypatch):
