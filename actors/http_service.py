@@ -310,6 +310,8 @@ def _declared(
         rollback=partial(participant.roll_back, f"{name}.rollback") if prepares else None,
         is_async=True,
         call_ms_max=call_ms_max_of(service),
+        # The protocol has a server undo each step once, whichever `Idempotency-Key` it gets.
+        repeatable=frozenset({"rollback"}),
     )
 
 

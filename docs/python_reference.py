@@ -39,7 +39,7 @@ SECTIONS: Final = {
         RetryPolicy Turns BatchResult""",
     "Services": """SerializableService State Refused TooLittle Hold DatabaseService DjangoService
         WebService Web Service Call NotYet NotSent RateLimit RateLimited
-        HttpService backward_compatible ServiceAudit""",
+        HttpService repeatable backward_compatible ServiceAudit""",
     "Apps": "App Schedule Settings",
     "Errors": """RaytxError DefiniteError RefusedForNowError OverloadedError IndefiniteError
         MissingResultsError ErrorCode""",

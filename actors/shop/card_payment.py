@@ -24,6 +24,7 @@ from raytx.actors.models import (
     Result,
     ShortText,
 )
+from raytx.actors.runtime.handlers.repeatable import repeatable
 from raytx.actors.service import Call, NotYet, Refused, Service, State
 from raytx.actors.shop.payment import (
     CAPTURED,
@@ -131,6 +132,7 @@ class CardPayment(Service):
             return None
         return await self.provider.capture(result.authorization)
 
+    @repeatable
     async def rollback_authorize(
         self, call: Call, request: CardRequest, result: Authorized | None
     ) -> None:
