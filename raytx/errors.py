@@ -571,7 +571,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "a step is parked, because its call may have taken effect, and its provider may have "
         "forgotten the idempotency key since. A repeat could then take effect twice",
         "if the provider keeps its keys for longer than the service's `keys_kept_ms`, correct that "
-        "and deploy; otherwise look the call up there, and follow the advice of `raytx show`",
+        "and deploy. If a repeat of the handler is harmless, mark it with `@raytx.repeatable` and "
+        "deploy. Otherwise look the call up at the provider, and follow the advice of `raytx show`",
         parked_remedy="the provider may have forgotten the key of a call that may have taken "
         "effect: `raytx show ID` says what to look up there, and which command fits each answer",
         definite=False,

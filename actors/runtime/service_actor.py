@@ -139,6 +139,7 @@ class ServiceActor(ParticipantActor):
             return None
         store = self._store
         return KeyAges(
+            self._service.name,
             keys_kept_ms,
             self._process.wall_ms,
             store.call_notes,

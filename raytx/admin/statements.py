@@ -3,10 +3,14 @@
 `shared_policy/provider_keys.py` has the rule. The log checks each statement again as it stores it.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raytx.admin.transactions.unanswered_calls import UnansweredCall, unanswered_calls
+from raytx.admin.transactions.unanswered_calls import (
+    UnansweredCall,
+    unanswered_calls,
+    waiting_rollbacks,
+)
 from raytx.errors import ErrorCode
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -15,13 +19,18 @@ from raytx.wire.messages import ActKind
 from raytx.wire.records import Act, StoredTransaction
 
 _LOADED_AT_ONCE: Final = 64
+_REPEATED_SINCE: Final = "raytx may have made a call since the one that you looked up"
 
 
 class CallStatement(NamedTuple):
-    """The provider has no record of this attempt. An empty step stands for all parked calls."""
+    """The provider has no record of this attempt. An empty step stands for all parked calls.
+
+    With `rollbacks_of`, it stands only for the calls of that service's `rollback_` handlers.
+    """
 
     step: str
     attempt: int
+    rollbacks_of: str = ""
 
 
 class Refusal(NamedTuple):
@@ -41,14 +50,31 @@ def statements_for(
 ) -> dict[str, list[CallStatement] | Refusal]:
     """Judge a retry or cancel of each transaction. For those left out, it is an ordinary action."""
     # Without the name of a step, a statement concerns only the calls that are parked.
-    wanted = transactions if given and given.step else _with_parked_calls(log, transactions)
+    is_named = given and (given.step or given.rollbacks_of)
+    wanted = transactions if is_named else _with_parked_calls(log, transactions)
     found: dict[str, list[CallStatement] | Refusal] = {}
-    for first in range(0, len(wanted), _LOADED_AT_ONCE):
-        for stored in log.load([], wanted[first : first + _LOADED_AT_ONCE]):
-            transaction = stored.begun.transaction
-            if verdict := _judge(kind, stored, log.all_acts(transaction), given):
-                found[transaction] = verdict
+    for stored in _loaded(log, wanted):
+        transaction = stored.begun.transaction
+        acts = log.all_acts(transaction)
+        if given and given.rollbacks_of:
+            calls = _rollbacks_at(given.rollbacks_of, stored, acts)
+            found[transaction] = _judge_rollbacks(calls, given)
+        elif verdict := _judge(kind, stored, acts, given):
+            found[transaction] = verdict
     return found
+
+
+def with_stopped_rollbacks(log: LogReader, service: str, query: TransactionQuery) -> Iterator[str]:
+    """Yield the matches of a query that have a rollback with a forgotten key at this service."""
+    matches = [one for one in log.with_forgotten_keys(service) if log.lookup(one, query)]
+    for stored in _loaded(log, matches):
+        if _rollbacks_at(service, stored, acts=()):
+            yield stored.begun.transaction
+
+
+def _loaded(log: LogReader, transactions: Sequence[str]) -> Iterator[StoredTransaction]:
+    for first in range(0, len(transactions), _LOADED_AT_ONCE):
+        yield from log.load([], transactions[first : first + _LOADED_AT_ONCE])
 
 
 def _with_parked_calls(log: LogReader, transactions: Sequence[str]) -> list[str]:
@@ -64,6 +90,8 @@ def _judge(
     kind: ActKind, stored: StoredTransaction, acts: Sequence[Act], given: CallStatement | None
 ) -> list[CallStatement] | Refusal:
     calls = unanswered_calls(stored, acts)
+    if given and given.step:
+        calls += waiting_rollbacks(stored, acts)
     awaits_loss = any(parked.code == ErrorCode.FAILOVER for parked in stored.parked)
     if given is None:
         is_refused = kind is ActKind.RETRY and calls and not awaits_loss
@@ -78,11 +106,27 @@ def _judge(
     if kind is ActKind.CANCEL and not any(call.is_awaited for call in calls) and not given.step:
         return []
     if given.attempt != current_attempt(acts, given.step):
-        return _refusal("raytx may have made a call since the one that you looked up", calls)
+        return _refusal(_REPEATED_SINCE, calls)
     if given.step and kind is ActKind.CANCEL:
         return [given]
     named = [CallStatement(one.step, one.attempt) for one in calls if given.step in ("", one.step)]
     return named or _refusal(f"step {given.step!r} is not parked with E_KEY_FORGOTTEN", calls)
+
+
+def _rollbacks_at(
+    service: str, stored: StoredTransaction, acts: Sequence[Act]
+) -> list[UnansweredCall]:
+    calls = [*unanswered_calls(stored, acts), *waiting_rollbacks(stored, acts)]
+    return [call for call in calls if call.is_rollback and call.service == service]
+
+
+def _judge_rollbacks(
+    calls: list[UnansweredCall], given: CallStatement
+) -> list[CallStatement] | Refusal:
+    if not calls:
+        return _refusal(f"no rollback at {given.rollbacks_of} has a forgotten key", calls)
+    named = [CallStatement(one.step, one.attempt) for one in calls if one.attempt == given.attempt]
+    return named or _refusal(_REPEATED_SINCE, calls)
 
 
 def _refusal(problem: str, calls: Iterable[UnansweredCall]) -> Refusal:

@@ -111,6 +111,9 @@ def retry(
     not_served: Annotated[
         bool, typer.Option("--not-served", help="State that the providers have no record of it.")
     ] = False,
+    rollbacks_of: Annotated[
+        str | None, option("SERVICE", "With --not-served: send only this service's rollbacks.")
+    ] = None,
     step: LookedUpStep = "",
     attempt: Attempt = 1,
     dry_run: DryRun = False,
@@ -125,15 +128,18 @@ def retry(
     with those steps or is parked again. With --not-served, it may also abort.
 
     A step that is parked with E_KEY_FORGOTTEN needs --not-served, which allows one more attempt.
-    `raytx show` says what to look up first, and has the whole command.
+    `raytx show` says what to look up first, and has the whole command. With --rollbacks-of, the
+    statement covers all such rollbacks of one service, also in sleeping flows, and no other call.
 
     Example: raytx retry --parked --service payment --reason "payment is fixed"
     """
     if served and not_served:
         raise invalid_input("--served and --not-served contradict each other: choose one")
-    selection = selection_of(ids, filters, limit)
+    is_unfiltered = rollbacks_of is not None and not (ids or filters.given)
+    selection = filters.query(limit=limit) if is_unfiltered else selection_of(ids, filters, limit)
     steps = [] if not_served else served or None
     options = {"reason": reason, "served": steps, "step": step, "attempt": attempt}
+    options["rollbacks_of"] = rollbacks_of
     results = _act_on("retry", selection, acting, dry_run=dry_run, yes=yes, **options)
     _exit_with(results, as_json=as_json)
 
@@ -407,7 +413,7 @@ def _act_on(
                 selection = confirmed(name, [one.result(ActionStatus.DRY_RUN) for one in firsts])
             elif not (dry_run or yes):
                 found = act(selection, dry_run=True)
-                if name == "retry":
+                if name == "retry" and not options.get("rollbacks_of"):
                     act = partial(act, looked_up=is_meant(selection))
                 skipped = [one for one in found if one.code == ErrorCode.KEY_FORGOTTEN]
                 ids = confirmed(name, [one for one in found if one.code != ErrorCode.KEY_FORGOTTEN])

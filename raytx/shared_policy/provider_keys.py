@@ -2,8 +2,9 @@
 
 A repeat under a forgotten key is a new request to the provider. Once its `keys_kept_ms` is nearly
 over, a service therefore refuses the repeat with E_KEY_FORGOTTEN, and the shard parks the step.
-Rollbacks are exempt, because they must succeed if there is nothing left to undo. One that first
-repeats the prepare's call is not.
+Queries and `repeatable` handlers are exempt. So is a rollback without its prepare's result, because
+it must look before it acts. Before a flow's decision, no rollback is parked. It waits instead, and
+the log records that wait; see `rollback_waits`.
 
 Only an operator's *statement* that the provider has no record of the call starts the time again. It
 names the step and the *attempt* that the operator has looked up. Each statement begins a new
@@ -31,17 +32,22 @@ LOOKED_UP_CODES: Final = (ErrorCode.KEY_FORGOTTEN, ErrorCode.FAILOVER)
 
 
 class CallNote(NamedTuple):
-    """When a step's call of this `Kind` first left; `called_ms` is 0 if none has."""
+    """When a step's call of this `noted_kind` first left; `called_ms` is 0 if none has."""
 
     kind: int
     called_ms: int
     noted_ms: int
 
 
+def noted_kind(kind: Kind) -> int:
+    """A store has late rollbacks in the same table as the notes, under `Kind.ROLLBACK` itself."""
+    return -kind if kind is Kind.ROLLBACK else int(kind)
+
+
 def note_of_call(command: Command, kind: Kind, wall_ms: int, *, has_left: bool) -> CallNote:
     """Make a note that is newer than all that the command knows, even if the clocks differ."""
     at_ms = max(wall_ms, command.call.looked_up_ms, command.call.notes_since_ms)
-    return CallNote(int(kind), at_ms if has_left else 0, at_ms)
+    return CallNote(noted_kind(kind), at_ms if has_left else 0, at_ms)
 
 
 def first_call_ms(command: Command, asked_ms: int, note: CallNote | None) -> int:
@@ -73,6 +79,22 @@ def current_attempt(acts: Iterable[Act], step: str = "") -> int:
 def is_outdated(act: Act, earlier: Iterable[Act]) -> bool:
     """Whether an action makes a statement about an attempt that is no longer the latest."""
     return act.attempt not in (0, current_attempt(earlier, act.step))
+
+
+def is_about_rollback(message: str) -> bool:
+    """Whether an E_KEY_FORGOTTEN concerns a rollback's own call, and not its repeated prepare.
+
+    The service begins the message with the name of the handler that it has not called.
+    """
+    return message.startswith("rollback_")
+
+
+def rollback_remedy(service: str) -> str:
+    return (
+        "If a repeat of the handler is harmless, mark it with `@raytx.repeatable` and deploy. If "
+        "the provider has no record of any of these rollbacks, "
+        f"`raytx retry --rollbacks-of {service} --not-served` sends them all again"
+    )
 
 
 def may_repeat(age_ms: int, keys_kept_ms: int) -> bool:

@@ -26,6 +26,9 @@ UPGRADED_MS: Final = "upgraded_ms"
 # The meta value with the time at which older data got format 30 or 31, and otherwise 0. Since then,
 # the identities of callers' transactions have begun with the marks of their keys.
 MARKS_SINCE_MS: Final = "marks_since_ms"
+# The meta value with the time at which older data got format 32 or 33, and otherwise 0. Since then,
+# services have noted the calls of their rollbacks too.
+ROLLBACK_NOTES_MS: Final = "rollback_notes_ms"
 # The meta value with the time of the latest loss after which a release before format 30 has run,
 # and otherwise 0. Such a loss holds up no new work.
 EARLIER_LOSS_MS: Final = "earlier_loss_ms"

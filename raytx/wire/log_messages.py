@@ -362,6 +362,8 @@ class TakeReply(Wire, frozen=True):
     holds_sales: bool = False
     # See `Command.notes_since_ms`.
     notes_since_ms: int = 0
+    # See `ROLLBACK_NOTES_MS`.
+    rollback_notes_ms: int = 0
 
 
 class Undone(msgspec.Struct, frozen=True, array_like=True):

@@ -128,7 +128,8 @@ class CallTerms(Wire, frozen=True):
     left_ms: int = 0
     # For background work, the backlog that it belongs to. Backlogs alternate.
     backlog: str = ""
-    # With `notes_since_ms`, the time of the decision, before which no commit or perform was sent.
+    # With `notes_since_ms`, the time of the decision, or of the stage that has abandoned the step.
+    # No commit, rollback or perform was sent before that.
     decided_ms: int = 0
     # If the transaction is older than this time, a service's earlier notes of its calls may be
     # incomplete, because of a restore or an upgrade; see `provider_keys`.

@@ -33,6 +33,8 @@ class Reason(StrEnum):
     SIMULATED_DELAY = "simulated_delay"
     # A step's rollback waits for that of a later step.
     ROLLBACK_ORDER = "rollback_order"
+    # Before its flow's decision, a rollback waits because its provider may have forgotten its key.
+    FORGOTTEN_KEY = "forgotten_key"
     # A transaction that a fault had parked is being retried.
     RUNNING_AGAIN = "running_again"
 
@@ -46,3 +48,7 @@ class Reason(StrEnum):
     RESOLVED = "resolved"
     # An abort only records the cancel of a key that no transaction had.
     UNKNOWN_KEY = "unknown_key"
+
+
+# The reasons for which a rollback waits.
+ROLLBACK_WAITS: Final = (Reason.ROLLBACK_ORDER, Reason.FORGOTTEN_KEY)

@@ -411,6 +411,8 @@ class Decided(Wire, frozen=True, tag="decided"):
     is_resolved: bool = False
     # For an abort, a `Reason`; None if a release up to 0.8.0 stored the record.
     reason_code: str | None = None
+    # For the cancel of work that is in doubt, how early its lost run may have undone its steps.
+    lost_call_ms: int = 0
 
     @property
     def has_results(self) -> bool:
@@ -841,6 +843,11 @@ class StoredTransaction(Wire, frozen=True):
         has_event = self.flow is not None and self.flow.event(END_OF_SERIES, "") is not None
         own = (self.begun.flow,) if has_event else ()
         return (*self.begun.cancelled_series, *self.series_marks, *own)
+
+    @property
+    def forgotten_rollbacks(self) -> list[Parked]:
+        """The waits of the rollbacks whose keys were found forgotten before the flow's decision."""
+        return [wait for wait in self.waits if wait.reason_code == Reason.FORGOTTEN_KEY]
 
     @property
     def direct_steps(self) -> list[LoggedStep]:

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.core_call import CoreCall
-from raytx.orchestrator.core.flows.progress import StagedStep
+from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep
 from raytx.orchestrator.core.flows.subflow_steps import with_child_terms
 from raytx.orchestrator.core.flows.wake_cause import has_waited
 from raytx.orchestrator.core.policy.facts import NEVER_MS
@@ -61,17 +61,30 @@ def with_keys(command: Command, call: CoreCall, txn: Transaction | StoredTransac
     """Add what a service needs to derive its provider's keys, and to judge their age."""
     begun = txn.begun
     terms = NO_CALL
-    if begun.began_ms < call.notes_since_ms:
-        decided_ms = txn.decided.at_ms if txn.decided else 0
-        terms = CallTerms(decided_ms=decided_ms, notes_since_ms=call.notes_since_ms)
+    is_rollback = command.kind is Kind.ROLLBACK
+    notes_since_ms = call.rollback_notes_ms if is_rollback else call.notes_since_ms
+    if begun.began_ms < notes_since_ms:
+        terms = CallTerms(decided_ms=_decided_ms(txn, command.step), notes_since_ms=notes_since_ms)
+    if is_rollback and txn.decided and txn.decided.lost_call_ms:
+        terms = replace(terms, lost_call_ms=txn.decided.lost_call_ms)
     if isinstance(txn, Transaction):
         if txn.trouble.looked_up_ms and command.step in txn.trouble.looked_up_ms:
-            terms = replace(terms, looked_up_ms=txn.trouble.looked_up_ms[command.step])
+            looked_up_ms = txn.trouble.looked_up_ms[command.step]
+            terms = replace(terms, looked_up_ms=looked_up_ms, lost_call_ms=0)
         elif txn.lost_run.is_in_doubt:
             since_ms = call.lost_since_ms or begun.began_ms
             terms = replace(terms, lost_call_ms=txn.lost_run.called_ms(command.step, since_ms))
     identity = "" if begun.identity == begun.transaction else begun.identity
     return replace(command, identity=identity, call=terms)
+
+
+def _decided_ms(txn: Transaction | StoredTransaction, step: str) -> int:
+    """Return when the flow abandoned the step, or else the time of the decision, or else 0."""
+    records = txn.flow.records if isinstance(txn.flow, FlowProgress) else txn.flow
+    for stage in records.stages if records else ():
+        if step in stage.abandoned:
+            return stage.at_ms
+    return txn.decided.at_ms if txn.decided else 0
 
 
 def _may_park(txn: Transaction) -> bool:

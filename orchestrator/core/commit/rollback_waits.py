@@ -1,6 +1,9 @@
 """Records in the log which rollbacks wait for which, so that operators can see the reason.
 
 Most rollbacks take milliseconds, so a wait is recorded only once the awaited rollback is slow.
+
+No rollback is parked before its flow's decision. If its provider may have forgotten its key, that
+is recorded as a wait too, about which an operator can make a statement.
 """
 
 from __future__ import annotations
@@ -10,13 +13,14 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.state.not_yet import RECORD_AFTER_MS
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction, fate_of
-from raytx.wire.messages import Kind
+from raytx.wire.messages import Kind, Reply, Status
 from raytx.wire.reasons import Reason
 from raytx.wire.records import Parked
 
@@ -44,9 +48,9 @@ class RollbackWaits:
             step = progress.step
             awaited = (other for other in running if txn.driver.is_undone_after(txn, step, other))
             if (other := next(awaited, None)) is None:
-                self._end_wait(txn, step.name)
+                self.end_wait(txn, step.name)
             elif other.parked or other.first_sent_ms + RECORD_AFTER_MS <= self._call.now_ms:
-                self._record(txn, progress, _reason(other))
+                self._record(txn, progress, _reason(other), Reason.ROLLBACK_ORDER)
             else:
                 self._delivery.arm(txn, other.first_sent_ms + RECORD_AFTER_MS)
 
@@ -55,13 +59,24 @@ class RollbackWaits:
         waits = txn.trouble.rollback_waits
         if waits and progress.step.name in waits and not txn.ended:
             for step in list(waits):
-                self._end_wait(txn, step)
+                if not txn.trouble.has_forgotten_key(step):
+                    self.end_wait(txn, step)
 
-    def _end_wait(self, txn: Transaction, step: str) -> None:
+    def review_key(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Begin or end a rollback's wait for a statement, according to its service's reply."""
+        is_forgotten = reply.code == ErrorCode.KEY_FORGOTTEN
+        if not txn.trouble.has_forgotten_key(progress.step.name):
+            # The reply to an earlier attempt may predate a statement.
+            if is_forgotten and txn.decided is None and reply.attempt == progress.attempt:
+                self._record(txn, progress, reply.message, Reason.FORGOTTEN_KEY)
+        elif progress.parked or progress.phase is Phase.DONE or _has_called(reply):
+            self.end_wait(txn, progress.step.name)
+
+    def end_wait(self, txn: Transaction, step: str) -> None:
         if txn.trouble.end_rollback_wait(step):
             self._call.append(Parked.end_wait(txn.id, step, self._call.wall_ms))
 
-    def _record(self, txn: Transaction, progress: StepProgress, reason: str) -> None:
+    def _record(self, txn: Transaction, progress: StepProgress, reason: str, code: Reason) -> None:
         step = progress.step
         earlier = txn.trouble.rollback_wait(step.name)
         record = Parked.wait(
@@ -70,7 +85,7 @@ class RollbackWaits:
             earlier.at_ms if earlier else self._call.wall_ms,
             reason=reason,
             service=step.service,
-            reason_code=Reason.ROLLBACK_ORDER,
+            reason_code=code,
         )
         if record != earlier:
             txn.trouble.note_rollback_wait(record)
@@ -95,6 +110,11 @@ def _unsent_rollbacks(txn: Transaction) -> Iterator[StepProgress]:
             yield progress
 
 
+def _has_called(reply: Reply) -> bool:
+    """Whether the service has gone ahead with a call, as it does after a deploy."""
+    return reply.status is Status.NOT_YET or (reply.calls > 0 and not reply.is_queued)
+
+
 def _is_rolling_back(progress: StepProgress) -> bool:
     return progress.phase is Phase.FINISHING and progress.kind is Kind.ROLLBACK
 
@@ -108,6 +128,8 @@ def _reason(awaited: StepProgress) -> str:
     """The text has no error code, because a code that kept changing would fill the log."""
     if awaited.parked:
         why = "is parked"
+    elif awaited.error_code == ErrorCode.KEY_FORGOTTEN:
+        why = "needs an operator, because its provider may have forgotten its key"
     elif awaited.error_code:
         why = "keeps failing"
     elif awaited.is_undone_once:

@@ -128,6 +128,15 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
     return [one for one in steps if one.phase < Phase.FINISHING and not _meets_own_locks(txn, one)]
 
 
+def release_rollback(protocol: TwoPhaseCommit, txn: Transaction, step: str) -> None:
+    """Apply a statement to a rollback that is not parked. Nothing else is sent or retried."""
+    txn.trouble.note_lookup(protocol.call.wall_ms, [step])
+    protocol.finishing.rollback_waits.end_wait(txn, step)
+    progress = txn.steps.get(step)
+    if progress is not None and progress.phase is Phase.FINISHING:
+        protocol.retry_step(txn, progress, by_operator=True)
+
+
 def pass_blocked_rollbacks(txn: Transaction, flow: FlowProgress) -> set[str]:
     """Stop waiting for the rollbacks that wait for other services, and return their services."""
     passed = set[str]()

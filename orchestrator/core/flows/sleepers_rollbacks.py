@@ -14,7 +14,7 @@ from collections.abc import Collection
 from typing import Final
 
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.core.flows.abandoned_steps import rollbacks_due
+from raytx.orchestrator.core.flows.abandoned_steps import release_rollback, rollbacks_due
 from raytx.orchestrator.core.flows.step_answers import flow_of
 from raytx.orchestrator.core.recovery.recovery import Recovery
 from raytx.orchestrator.core.state.transaction import Transaction
@@ -35,14 +35,13 @@ class SleepersRollbacks:
 
     def check(self, sleeper: StoredTransaction) -> None:
         """Send a sleeper's rollbacks, unless that is under way already."""
-        if sleeper.begun.transaction in self.by_id:
-            return
-        if len(self.by_id) >= COPIES_MAX:
-            self.drop(next(iter(self.by_id)))
-        txn = self._recovery.copy_of(sleeper)
-        self.by_id[txn.id] = txn
-        for progress in rollbacks_due(txn, flow_of(txn)):
-            self._protocol.finishing.roll_back_abandoned(txn, progress)
+        if sleeper.begun.transaction not in self.by_id:
+            self._open_copy(sleeper)
+
+    def release(self, sleeper: StoredTransaction, step: str) -> None:
+        """Send a rollback again, now that the log has an operator's statement about it."""
+        txn = self.by_id.get(sleeper.begun.transaction) or self._open_copy(sleeper)
+        release_rollback(self._protocol, txn, step)
         self._review(txn)
 
     def on_reply(self, reply: Reply) -> None:
@@ -64,6 +63,16 @@ class SleepersRollbacks:
     def drop_partitions(self, partitions: Collection[int]) -> None:
         for txn in [txn for txn in self.by_id.values() if txn.partition in partitions]:
             self.drop(txn.id)
+
+    def _open_copy(self, sleeper: StoredTransaction) -> Transaction:
+        if len(self.by_id) >= COPIES_MAX:
+            self.drop(next(iter(self.by_id)))
+        txn = self._recovery.copy_of(sleeper)
+        self.by_id[txn.id] = txn
+        for progress in rollbacks_due(txn, flow_of(txn)):
+            self._protocol.finishing.roll_back_abandoned(txn, progress)
+        self._review(txn)
+        return txn
 
     def _review(self, txn: Transaction) -> None:
         flow = flow_of(txn)

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.wire.reasons import Reason
 from raytx.wire.records import Parked, StoredTransaction
 from raytx.wire.replacements import plain_name
 
@@ -50,7 +51,7 @@ class Trouble(msgspec.Struct, eq=False):
     resolved_steps: dict[str, bool] = {}
     # The replies after which a transaction with many steps might have been deferred.
     replies: int = 0
-    # For each step whose rollback waits for another one, the record that the log has.
+    # For each step whose rollback waits for another one or for an operator, the log's record.
     rollback_waits: dict[str, Parked] | None = None
 
     def count_reply(self) -> int:
@@ -96,6 +97,11 @@ class Trouble(msgspec.Struct, eq=False):
 
     def rollback_wait(self, step: str) -> Parked | None:
         return (self.rollback_waits or {}).get(step)
+
+    def has_forgotten_key(self, step: str) -> bool:
+        """Whether the step's rollback waits for a statement, without being parked."""
+        wait = self.rollback_wait(step)
+        return wait is not None and wait.reason_code == Reason.FORGOTTEN_KEY
 
     def note_rollback_wait(self, record: Parked) -> None:
         self.rollback_waits = (self.rollback_waits or {}) | {record.step: record}

@@ -29,6 +29,7 @@ RULES = (
     order_rules.refusals,
     deployment_rules.recovering,
     order_rules.parked,
+    order_rules.forgotten,
     order_rules.failing,
     order_rules.deferred,
     order_rules.crowded,

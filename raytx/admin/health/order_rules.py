@@ -30,11 +30,13 @@ from raytx.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.transaction_log.queries import OVERDUE_MS, Backlog
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS
+from raytx.shared_policy.provider_keys import is_about_rollback, rollback_remedy
 from raytx.storage.place import DeployedRelease
 from raytx.telemetry.event_log import iso
 from raytx.values.redaction import redact
 from raytx.values.shell_words import shell_word
 from raytx.wire.log_messages import SkipCause, Undone
+from raytx.wire.records import Parked
 from raytx.wire.statuses import ActorStatus
 
 REFUSAL_SHOWN_MS = 60_000
@@ -240,18 +242,47 @@ def parked(observed: Observed) -> Iterator[Advice]:
         totals[_kind_of_parking(service, code, message)] += count
     for service, code, message, count in causes:
         where = f" at {service}" if service else ""
-        example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
         replays = is_replayed(message)
-        remedy = _REPLAY_REMEDY if replays else parked_remedy_of(code)
+        remedy = _REPLAY_REMEDY if replays else _parked_remedy(service, code, message)
         make_advice = problem if code == ErrorCode.FAILOVER else warning
         total = totals[_kind_of_parking(service, code, message)]
         yield make_advice(
-            f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
+            f"{at_least}{count} parked{where}: {code or 'no code'}{_example(service, message)}",
             f"`raytx list --parked` lists them; {remedy}",
             brief=f"{at_least}{total} parked{where}"
             + (f" with {code}" if code == ErrorCode.FAILOVER else ""),
             depends_on=[] if replays else _causes_of_parking(code, service),
         )
+
+
+def forgotten(observed: Observed) -> Iterator[Advice]:
+    """Warn of the rollbacks that would be parked if their flows had been decided."""
+    code = ErrorCode.KEY_FORGOTTEN
+    groups: defaultdict[tuple[str, bool], list[Parked]] = defaultdict(list)
+    for wait in sorted(observed.backlog.forgotten, key=lambda wait: wait.at_ms):
+        groups[wait.service, is_about_rollback(wait.message)].append(wait)
+    for (service, _), waits in sorted(groups.items()):
+        oldest = waits[0]
+        what = f"{plural(len(waits), 'rollback')} of undecided flows stopped at {service}"
+        yield warning(
+            f"{what}: {code}{_example(service, oldest.message)}",
+            f"the oldest is in {oldest.transaction}; "
+            f"{_parked_remedy(service, code, oldest.message)}",
+            oldest.at_ms,
+            what,
+        )
+
+
+def _example(service: str, message: str) -> str:
+    """Quote a message, without the advice that `_parked_remedy` gives."""
+    message = message.removesuffix(f". {rollback_remedy(service)}")
+    return f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
+
+
+def _parked_remedy(service: str, code: str, message: str) -> str:
+    if code == ErrorCode.KEY_FORGOTTEN and is_about_rollback(message):
+        return f"{parked_remedy_of(code)}. {rollback_remedy(service)}"
+    return parked_remedy_of(code)
 
 
 def _kind_of_parking(service: str, code: str, message: str) -> tuple[object, ...]:

@@ -157,6 +157,8 @@ def _rule_of_wait(wait: Parked) -> RuleName:
         return RuleName.BACKLOG
     if wait.reason_code == Reason.ROLLBACK_ORDER:
         return RuleName.ROLLBACK_ORDER
+    if wait.reason_code == Reason.FORGOTTEN_KEY:
+        return RuleName.FORGOTTEN_KEY
     if blames_provider(wait.message):
         return RuleName.BACKOFF
     return RuleName.RATE_LIMIT if wait.reason_code == Reason.RATE_LIMIT else RuleName.NOT_YET

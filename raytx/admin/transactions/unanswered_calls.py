@@ -8,7 +8,7 @@ import msgspec
 from raytx.admin.message_details import is_about_ask, needs_result
 from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.pivots import protection_of
-from raytx.shared_policy.provider_keys import current_attempt
+from raytx.shared_policy.provider_keys import current_attempt, is_about_rollback
 from raytx.values.shell_words import shell_word
 from raytx.wire.records import WHOLE_TRANSACTION, Act, Parked, StoredTransaction
 
@@ -16,8 +16,10 @@ from raytx.wire.records import WHOLE_TRANSACTION, Act, Parked, StoredTransaction
 class Remedy(StrEnum):
     """What to do if the call has taken effect."""
 
-    # A commit or an after-commit step.
+    # A commit, a rollback or an after-commit step.
     RESOLVE = "resolve"
+    # The same before the flow's decision, when no step can be resolved.
+    RESOLVE_LATER = "resolve_later"
     # The rollback of a prepare whose answer it needs.
     UNDO_AND_RESOLVE = "undo_and_resolve"
     # An awaited `perform_` step.
@@ -38,6 +40,7 @@ class UnansweredCall(msgspec.Struct, frozen=True):
         reference: its `call.reference`, or "" for an `ask_` handler, which has none.
         attempt: the number by which a statement names the latest call.
         may_cancel: whether the transaction can be cancelled if the call has not taken effect.
+        is_rollback: whether the call is that of a `rollback_` handler.
     """
 
     transaction: str
@@ -47,6 +50,7 @@ class UnansweredCall(msgspec.Struct, frozen=True):
     attempt: int
     remedy: Remedy
     may_cancel: bool
+    is_rollback: bool = False
 
     @property
     def is_awaited(self) -> bool:
@@ -58,6 +62,8 @@ class UnansweredCall(msgspec.Struct, frozen=True):
         how = f"its call.reference is {self.reference}, and its idempotency keys begin with that"
         if not self.reference:
             how = "its idempotency key is in its request"
+        if self.is_rollback:
+            how += ". Look for the rollback's own call, such as a refund, and not for the prepare"
         return f"look up step {self.step} at the provider of {self.service}: {how}"
 
     @property
@@ -68,6 +74,10 @@ class UnansweredCall(msgspec.Struct, frozen=True):
         match self.remedy:
             case Remedy.RESOLVE:
                 if_done = resolve
+            case Remedy.RESOLVE_LATER:
+                if_done = f"{resolve}, once the flow has committed or aborted"
+                if not self.is_rollback:
+                    if_done = f"undo it at the provider, then {if_done}"
             case Remedy.UNDO_AND_RESOLVE:
                 if_done = f"undo it at the provider, then {resolve}"
                 if_not = "the same command. A retry would make the call, and then undo it"
@@ -107,6 +117,13 @@ def unanswered_calls(stored: StoredTransaction, acts: Sequence[Act]) -> list[Una
     return [_call_of(stored, parked, acts) for parked in forgotten]
 
 
+def waiting_rollbacks(stored: StoredTransaction, acts: Sequence[Act]) -> list[UnansweredCall]:
+    """Return such calls of abandoned steps. They are parked only after their flow's decision."""
+    parked = {one.step for one in stored.parked}
+    waits = (wait for wait in stored.forgotten_rollbacks if wait.step not in parked)
+    return [_call_of(stored, wait, acts) for wait in waits]
+
+
 def command_if_served(transaction: str, step: str) -> str:
     return f"`raytx resolve {transaction} {shell_word(step)} --result JSON --reason served`"
 
@@ -121,8 +138,9 @@ def _call_of(stored: StoredTransaction, parked: Parked, acts: Sequence[Act]) -> 
         service=parked.service,
         reference="" if is_about_ask(parked.message) else f"{stored.begun.identity}-{step}",
         attempt=current_attempt(acts, step),
-        remedy=_remedy_for(stored, parked),
+        remedy=Remedy.RESOLVE_LATER if parked.is_wait else _remedy_for(stored, parked),
         may_cancel=is_open and (protection is None or protection.step == step),
+        is_rollback=is_about_rollback(parked.message),
     )
 
 

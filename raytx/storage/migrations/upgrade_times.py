@@ -12,6 +12,7 @@ from raytx.storage.restores import (
     LATE_CANCELS_MS,
     MARKS_SINCE_MS,
     OTHER_KEYS_MS,
+    ROLLBACK_NOTES_MS,
     UPGRADED_MS,
 )
 from raytx.storage.tables import LogTables
@@ -31,6 +32,7 @@ def missing_times(
         LATE_CANCELS_MS: upgrade_ms,
         UPGRADED_MS: upgrade_ms,
         MARKS_SINCE_MS: upgrade_ms,
+        ROLLBACK_NOTES_MS: upgrade_ms,
         EARLIER_LOSS_MS: loss_ms if has_run_since_loss else 0,
     }
     return ((name, at_ms) for name, at_ms in times.items() if tables.meta(name) is None)

@@ -537,10 +537,10 @@ def test_an_ask_that_raises_its_refusal_has_sent_its_call(shop, monkeypatch):
     assert wallet.calls == 1
 
 
-def test_a_rollback_goes_on(shop):
-    shop.fail(Sale(failing="rollback", has_effect=False))
+def test_a_rollback_is_parked_too(shop):
+    shop.fail(Sale(failing="rollback"))
     shop.pass_hours(7, is_down=True)
-    shop.wait_until_ended()
+    until(shop.parked, [FORGOTTEN])
     assert wallet.effects == ["prepare", "rollback"]
 
 
