@@ -5,9 +5,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 
+import httpx2
 import stripe
 
-from raytx import Abort, Call, Event, NotYet, Refused, Service, Tx, WaitTimeout
+from raytx import Abort, Call, Event, NotSent, NotYet, Refused, Service, Tx, WaitTimeout, repeatable
 
 from .fake_stripe import FakeStripe
 from .messages import Payment
@@ -43,10 +44,12 @@ class Cards(Service):
 
     def __init__(self) -> None:
         url = os.environ["STRIPE_URL"]
+        # Unlike the SDK's default client, this one follows no redirects, as `NotSent` requires.
+        http = stripe.HTTPXClient(timeout=8, allow_sync_methods=True)
         self.stripe = stripe.StripeClient(
             os.environ["STRIPE_SECRET_KEY"],
             base_addresses={"api": url},
-            http_client=FakeStripe() if url == "http://fake" else stripe.RequestsClient(timeout=8),
+            http_client=FakeStripe() if url == "http://fake" else http,
             max_network_retries=0,  # raytx retries
         ).v1
         self.intents = self.stripe.payment_intents
@@ -64,6 +67,7 @@ class Cards(Service):
 
     commit_hold = None  # a later flow captures the money
 
+    @repeatable
     def rollback_hold(self, call: Call, card: str, cents: int, result: Payment | None) -> None:
         for reference in [result.reference] if result else self.find(call, "", card, cents):
             self.cancel(reference)
@@ -76,6 +80,7 @@ class Cards(Service):
 
     commit_secure_hold = None
 
+    @repeatable
     def rollback_secure_hold(
         self, call: Call, order: str, card: str, cents: int, result: Authorization | None
     ) -> None:
@@ -85,6 +90,7 @@ class Cards(Service):
     def query_status(self, call: Call, reference: str) -> str:
         return self.intents.retrieve(reference).status
 
+    @repeatable
     def perform_capture(self, call: Call, reference: str) -> Refused | None:
         intent = self.change(reference, self.intents.capture, "requires_capture")
         if intent.status == "processing":
@@ -97,14 +103,18 @@ class Cards(Service):
             raise RuntimeError(f"{reference} has paid only {cents} of {intent.amount} cents")
         return None if cents else Refused("CAPTURE_DECLINED")
 
+    @repeatable
     def perform_void(self, call: Call, reference: str) -> None:
         self.cancel(reference)
 
     def perform_refund(self, call: Call, refund: Payment) -> Refused | NotYet | None:
         # A replayed 500 can hide a refund, and a replayed success has an outdated status.
-        earlier = (
-            one for one in self.refunds_of(refund.reference) if step_of(one) == call.reference
-        )
+        try:
+            refunds = self.stripe.refunds.list({"payment_intent": refund.reference})
+        except stripe.APIConnectionError as error:
+            raise_if_unsent(error)
+            raise
+        earlier = (one for one in refunds.auto_paging_iter() if step_of(one) == call.reference)
         try:
             made = next(earlier, None) or self.stripe.refunds.create(
                 {
@@ -159,6 +169,10 @@ class Cards(Service):
                 return rejection("DECLINED", error)
             except stripe.InvalidRequestError as error:
                 return rejection("PAYMENT_REJECTED", error)
+            except stripe.APIConnectionError as error:
+                if number == 0:
+                    raise_if_unsent(error)
+                raise
             except stripe.APIError as error:
                 # If Stripe has stored an error for this key, nobody has learned an id to confirm.
                 if error.http_status != 500 or not is_replayed(error):
@@ -215,6 +229,12 @@ class Cards(Service):
 
 def rejection(code: str, error: stripe.StripeError) -> Refused:
     return Refused(code, error.code or "Stripe has rejected the request")
+
+
+def raise_if_unsent(error: stripe.APIConnectionError) -> None:
+    """Use this only for a handler's first request. A lost answer has another cause."""
+    if isinstance(error.__cause__, httpx2.ConnectError | httpx2.ConnectTimeout):
+        raise NotSent from error
 
 
 def is_replayed(error: stripe.StripeError) -> bool:

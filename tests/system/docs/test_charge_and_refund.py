@@ -132,9 +132,8 @@ async def test_an_answered_charge_that_is_not_found_is_an_error():
     page = load(SOURCE)
     call = Call("key", "request", attempt=1, transaction="t", step="charge")
     cards = page.InstantCards(StrictProvider({}))
-    charge = page.Charge(card="visa", amount_minor=5)
     with pytest.raises(RuntimeError, match="not_found"):
-        await cards.rollback_charge(call, charge, page.Payment(id="1"))
+        await cards.rollback_charge(call, page.Payment(id="1"))
 
 
 @pytest.mark.parametrize(
@@ -155,7 +154,7 @@ async def test_the_provider_rejects_the_mistakes_that_the_page_names(right, wron
         for attempt in (1, 2):
             await cards.prepare_charge(Call(key, f"{key}-prepare", attempt, "t", "charge"), charge)
         await cards.rollback_charge(
-            Call(key, f"{key}-rollback", attempt=1, transaction="t", step="charge"), charge, None
+            Call(key, f"{key}-rollback", attempt=1, transaction="t", step="charge"), None
         )
 
     with pytest.raises(ValueError, match=rejection):

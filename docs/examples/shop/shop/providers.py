@@ -2,7 +2,7 @@ import os
 
 import httpx2
 
-from raytx import Call, Refused, Service
+from raytx import Call, NotSent, Refused, Service, repeatable
 
 from .fake_provider import answer
 from .messages import Payment, Purchase
@@ -30,7 +30,11 @@ class Provider(Service):
     async def post(self, call: Call, path: str, *allowed: int, **body: object) -> bool:
         """Return False if the response has an `allowed` status, and raise for any other error."""
         headers = {"Idempotency-Key": call.idempotency_key}
-        response = await self.http.post(path, json=body, headers=headers)
+        try:
+            response = await self.http.post(path, json=body, headers=headers)
+        except (httpx2.ConnectError, httpx2.ConnectTimeout) as error:
+            # This is true only because no handler makes a second request.
+            raise NotSent from error
         if response.status_code in allowed:
             return False
         response.raise_for_status()
@@ -48,15 +52,15 @@ class Cards(Provider):
 
     commit_hold = None  # a later flow captures the money
 
-    async def rollback_hold(
-        self, call: Call, card: str, cents: int, result: Payment | None
-    ) -> None:
+    @repeatable
+    async def rollback_hold(self, call: Call, result: Payment | None) -> None:
         await self.post(call, "/voids", LAPSED, NOT_FOUND, reference=call.reference)
 
     async def perform_capture(self, call: Call, reference: str) -> Refused | None:
         ok = await self.post(call, "/captures", DECLINED, LAPSED, reference=reference)
         return None if ok else Refused("CAPTURE_DECLINED")
 
+    @repeatable
     async def perform_void(self, call: Call, reference: str) -> None:
         await self.post(call, "/voids", LAPSED, NOT_FOUND, reference=reference)
 

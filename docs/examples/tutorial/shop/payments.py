@@ -4,7 +4,7 @@ import asyncio
 
 from pydantic import BaseModel
 
-from raytx import Call, Refused, Service
+from raytx import Call, Refused, Service, repeatable
 from raytx.testing import provider_books
 
 
@@ -14,7 +14,10 @@ class Charge(BaseModel):
 
 
 class FakeProvider:
-    """Replace this with your provider's client. `raytx test` checks what it records."""
+    """Replace this with your provider's client. `raytx test` checks what it records.
+
+    If a handler's first request cannot connect, raise `raytx.NotSent`; see "Call a provider".
+    """
 
     async def authorize(self, charge: Charge, reference: str, idempotency_key: str) -> bool:
         await asyncio.sleep(0)
@@ -48,5 +51,6 @@ class Payments(Service):
     async def commit_charge(self, call: Call, charge: Charge, result: int) -> None:
         await self.provider.capture(call.reference, call.idempotency_key)
 
-    async def rollback_charge(self, call: Call, charge: Charge, result: int | None) -> None:
+    @repeatable  # a second void does no harm, unlike a second refund
+    async def rollback_charge(self, call: Call, result: int | None) -> None:
         await self.provider.void(call.reference, call.idempotency_key)
