@@ -81,14 +81,6 @@ def is_outdated(act: Act, earlier: Iterable[Act]) -> bool:
     return act.attempt not in (0, current_attempt(earlier, act.step))
 
 
-def is_about_rollback(message: str) -> bool:
-    """Whether an E_KEY_FORGOTTEN concerns a rollback's own call, and not its repeated prepare.
-
-    The service begins the message with the name of the handler that it has not called.
-    """
-    return message.startswith("rollback_")
-
-
 def rollback_remedy(service: str) -> str:
     return (
         "If a repeat of the handler is harmless, mark it with `@raytx.repeatable` and deploy. If "

@@ -33,8 +33,10 @@ class Reason(StrEnum):
     SIMULATED_DELAY = "simulated_delay"
     # A step's rollback waits for that of a later step.
     ROLLBACK_ORDER = "rollback_order"
-    # Before its flow's decision, a rollback waits because its provider may have forgotten its key.
-    FORGOTTEN_KEY = "forgotten_key"
+    # An E_KEY_FORGOTTEN concerns a rollback's own call. Before its flow's decision, it is a wait.
+    FORGOTTEN_ROLLBACK = "forgotten_rollback"
+    # A rollback waits in the same way, because it must first repeat its prepare or `ask_x`.
+    FORGOTTEN_PREPARE = "forgotten_prepare"
     # A transaction that a fault had parked is being retried.
     RUNNING_AGAIN = "running_again"
 
@@ -51,4 +53,5 @@ class Reason(StrEnum):
 
 
 # The reasons for which a rollback waits.
-ROLLBACK_WAITS: Final = (Reason.ROLLBACK_ORDER, Reason.FORGOTTEN_KEY)
+KEY_WAITS: Final = (Reason.FORGOTTEN_ROLLBACK, Reason.FORGOTTEN_PREPARE)
+ROLLBACK_WAITS: Final = (Reason.ROLLBACK_ORDER, *KEY_WAITS)

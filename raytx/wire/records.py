@@ -29,7 +29,7 @@ from raytx.wire import stored_messages
 from raytx.wire.batches import BATCH_FLOW
 from raytx.wire.direct_steps import NOT_DIRECT
 from raytx.wire.messages import ActKind, FlowWait, Parent, Redrive, SubflowCall, Tick, Wire
-from raytx.wire.reasons import Reason
+from raytx.wire.reasons import KEY_WAITS, Reason
 from raytx.wire.replacements import Replacement, plain_name
 from raytx.wire.step_names import END_OF_SERIES, RESUME, NamedStep, StepKind
 
@@ -847,7 +847,7 @@ class StoredTransaction(Wire, frozen=True):
     @property
     def forgotten_rollbacks(self) -> list[Parked]:
         """The waits of the rollbacks whose keys were found forgotten before the flow's decision."""
-        return [wait for wait in self.waits if wait.reason_code == Reason.FORGOTTEN_KEY]
+        return [wait for wait in self.waits if wait.reason_code in KEY_WAITS]
 
     @property
     def direct_steps(self) -> list[LoggedStep]:

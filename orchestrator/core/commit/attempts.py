@@ -151,7 +151,12 @@ class Attempts:
             # Park the step afresh, so that the operator sees why its target refuses it now.
             progress.set_parked(parked=False)
             is_refused = True
-        progress.note_error(reply.code, reply.message, is_passing=reply.is_passing_error)
+        progress.note_error(
+            reply.code,
+            reply.message,
+            is_passing=reply.is_passing_error,
+            is_rollback_forgotten=reply.reason_code == Reason.FORGOTTEN_ROLLBACK,
+        )
         self._delivery.log_step(txn, "retry", progress, reply)
         step = step_facts(txn, progress)
         bug = bugs.on_late_error(order_facts(txn, self._call), step, reply)

@@ -68,7 +68,8 @@ class RollbackWaits:
         if not txn.trouble.has_forgotten_key(progress.step.name):
             # The reply to an earlier attempt may predate a statement.
             if is_forgotten and txn.decided is None and reply.attempt == progress.attempt:
-                self._record(txn, progress, reply.message, Reason.FORGOTTEN_KEY)
+                reason = Reason(reply.reason_code or Reason.FORGOTTEN_PREPARE)
+                self._record(txn, progress, reply.message, reason)
         elif progress.parked or progress.phase is Phase.DONE or _has_called(reply):
             self.end_wait(txn, progress.step.name)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
-from raytx.wire.reasons import Reason
+from raytx.wire.reasons import KEY_WAITS
 from raytx.wire.records import Parked, StoredTransaction
 from raytx.wire.replacements import plain_name
 
@@ -101,7 +101,7 @@ class Trouble(msgspec.Struct, eq=False):
     def has_forgotten_key(self, step: str) -> bool:
         """Whether the step's rollback waits for a statement, without being parked."""
         wait = self.rollback_wait(step)
-        return wait is not None and wait.reason_code == Reason.FORGOTTEN_KEY
+        return wait is not None and wait.reason_code in KEY_WAITS
 
     def note_rollback_wait(self, record: Parked) -> None:
         self.rollback_waits = (self.rollback_waits or {}) | {record.step: record}

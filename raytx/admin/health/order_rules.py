@@ -20,7 +20,7 @@ from raytx.admin.health.parts import (
     service_part,
 )
 from raytx.admin.health.schedules import schedule_reports
-from raytx.admin.message_details import blames_provider, cause_in, is_replayed
+from raytx.admin.message_details import blames_provider, cause_in, is_about_rollback, is_replayed
 from raytx.admin.number_text import plural
 from raytx.admin.transactions.waits import awaited_deciders, describe_decider
 from raytx.deploy.databases.open_votes import database_reports
@@ -30,7 +30,7 @@ from raytx.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.transaction_log.queries import OVERDUE_MS, Backlog
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS
-from raytx.shared_policy.provider_keys import is_about_rollback, rollback_remedy
+from raytx.shared_policy.provider_keys import rollback_remedy
 from raytx.storage.place import DeployedRelease
 from raytx.telemetry.event_log import iso
 from raytx.values.redaction import redact

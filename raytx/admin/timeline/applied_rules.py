@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from raytx.admin.message_details import blames_provider
 from raytx.orchestrator.core.policy.verdicts import RuleName
 from raytx.telemetry.event_log import iso, logged_rules
-from raytx.wire.reasons import Reason
+from raytx.wire.reasons import KEY_WAITS, Reason
 from raytx.wire.records import Parked
 from raytx.wire.statuses import ActorStatus
 
@@ -157,7 +157,7 @@ def _rule_of_wait(wait: Parked) -> RuleName:
         return RuleName.BACKLOG
     if wait.reason_code == Reason.ROLLBACK_ORDER:
         return RuleName.ROLLBACK_ORDER
-    if wait.reason_code == Reason.FORGOTTEN_KEY:
+    if wait.reason_code in KEY_WAITS:
         return RuleName.FORGOTTEN_KEY
     if blames_provider(wait.message):
         return RuleName.BACKOFF

@@ -8,8 +8,9 @@ import msgspec
 from raytx.admin.message_details import is_about_ask, needs_result
 from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.pivots import protection_of
-from raytx.shared_policy.provider_keys import current_attempt, is_about_rollback
+from raytx.shared_policy.provider_keys import current_attempt
 from raytx.values.shell_words import shell_word
+from raytx.wire.reasons import Reason
 from raytx.wire.records import WHOLE_TRANSACTION, Act, Parked, StoredTransaction
 
 
@@ -140,7 +141,7 @@ def _call_of(stored: StoredTransaction, parked: Parked, acts: Sequence[Act]) -> 
         attempt=current_attempt(acts, step),
         remedy=Remedy.RESOLVE_LATER if parked.is_wait else _remedy_for(stored, parked),
         may_cancel=is_open and (protection is None or protection.step == step),
-        is_rollback=is_about_rollback(parked.message),
+        is_rollback=parked.reason_code == Reason.FORGOTTEN_ROLLBACK,
     )
 
 

@@ -21,6 +21,7 @@ from psycopg import Connection
 from pydantic import BaseModel
 
 from raytx import Abort, App, Call, DatabaseService, Event, Flow, Refused, Service, Tx
+from raytx import repeatable
 from raytx.testing import provider_books
 
 

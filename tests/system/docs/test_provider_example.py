@@ -125,9 +125,10 @@ async def test_simultaneous_calls_with_one_key_take_effect_once(finish, effect):
         handler = getattr(service, f"{part}_charge")
         calls = [Call("t-charge", f"t-charge-{part}", attempt, "t", "charge") for attempt in (1, 2)]
         async with asyncio.timeout(WAIT_S):
-            return await asyncio.gather(*(handler(call, charge, *arguments) for call in calls))
+            return await asyncio.gather(*(handler(call, *arguments) for call in calls))
 
-    first, second = await twice("prepare")
+    first, second = await twice("prepare", charge)
     assert first == second
-    await twice(finish, first)
+    # The rollback takes no request.
+    await twice(finish, *([charge, first] if finish == "commit" else [first]))
     assert list(provider.effects.values()) == ["authorize", effect]

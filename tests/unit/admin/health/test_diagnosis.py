@@ -27,6 +27,7 @@ from raytx.storage.data_directory import DataDirectory
 from raytx.storage.place import DeployedRelease, DeploymentRecord, Loss
 from raytx.storage.processes import this_process
 from raytx.wire.log_messages import Pause, Pin
+from raytx.wire.records import Parked
 from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WELL, actor, shard
 
 HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}
@@ -187,6 +188,16 @@ def test_without_problems_there_is_no_advice() -> None:
             "warn",
             "2 parked at payment: E_VIOLATION",
             "which database was changed",
+        ),
+        (
+            {
+                "backlog": Backlog(
+                    forgotten=[Parked.wait("t", "pay", 1, reason="rollback_pay", service="cards")]
+                )
+            },
+            "warn",
+            "1 rollback of undecided flows stopped at cards: E_KEY_FORGOTTEN",
+            "raytx retry --rollbacks-of cards --not-served",
         ),
         (
             {"backlog": Backlog(parked={("post", "UNDELIVERABLE"): 1})},
