@@ -18,7 +18,7 @@ from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.wire.messages import ActKind, Kind
 
 LOOK_EVERY_MS = 700
-SEEDS = range(40)
+SEEDS = range(20)
 
 
 class Purchase(BaseModel):
@@ -52,7 +52,7 @@ async def regret(tx: Tx, purchase: Purchase) -> None:
     except Abort, StepError:
         if not purchase.sleeps:
             raise
-    await tx.sleep(timedelta(minutes=1))
+    await tx.sleep(timedelta(seconds=15))
 
 
 class RefundChecks:

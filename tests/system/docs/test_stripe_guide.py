@@ -73,8 +73,10 @@ cards.perform_void(call, reference)
 
 # What Stripe or its Dashboard may do, and the fake does not do by itself.
 SURPRISES = """
+import socket
+
 import pytest
-from raytx import Call
+from raytx import Call, NotSent
 from raytx.testing import load_project
 
 load_project()
@@ -100,6 +102,16 @@ def held(account):
 
 def refund(reference, cents):
     return Cards().perform_refund(CALL, Payment(reference=reference, cents=cents))
+
+
+def test_a_first_request_that_cannot_connect_is_not_sent(monkeypatch):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("STRIPE_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        with pytest.raises(NotSent):
+            Cards().prepare_hold(CALL, "visa", 4_000)
+        with pytest.raises(NotSent):
+            refund("pi_1", 500)
 
 
 def test_a_partial_capture_is_no_payment(account, held):
