@@ -27,7 +27,8 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel, RootModel, ValidationError
 
 from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of
-from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.handlers.call import Call
+from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.providers.not_sent import NotSent
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.service import Service

@@ -14,7 +14,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from raytx.actors.runtime.handlers.operation import Call, Operation
+from raytx.actors.runtime.handlers.call import Call
+from raytx.actors.runtime.handlers.operation import Operation
 from raytx.app_code.user_code import tracebacks_collected
 from raytx.errors import OutsideCall
 from raytx.testing.budget import checkpoint

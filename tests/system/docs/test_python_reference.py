@@ -49,6 +49,8 @@ INTERNAL = {
         "labels_of",
         "encode_again",
         "sample",
+        "rolls_back_in_reverse",
+        "unstored_order",
     },
     "raytx.Step": {"build", "renamed"},
     "raytx.App": {

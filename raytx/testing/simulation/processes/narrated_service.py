@@ -10,7 +10,8 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.actors.runtime.handler_state.state import State
-from raytx.actors.runtime.handlers.operation import Call, Operation, Refused
+from raytx.actors.runtime.handlers.call import Call
+from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST
 from raytx.application.participant import Participant
 from raytx.definitions.flow import flows_run_by

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-from raytx.actors.runtime.handlers.operation import Call
+from raytx.actors.runtime.handlers.call import Call
 from raytx.orchestrator.core.recovery.served_requests import confirmation
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.wire.messages import Kind

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.handlers.operation import Call
+from raytx.actors.runtime.handlers.call import Call
 from raytx.admin.data.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
 from raytx.admin.data.reconcile import DoubtfulWork, reconciliation, unfinished_work
 from raytx.admin.deployed import open_log
