@@ -6,22 +6,49 @@ counts like one from the original.
 
 from __future__ import annotations
 
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, fields
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from raytx.actors.runtime.handlers.call import Call
 
+_FIELDS: Final = [field.name for field in fields(Call)]
 
-@dataclass(eq=False)
+
 class ReferenceReads:
-    """Watches a call and its copies, for as long as this object exists."""
+    """Watches a call and its copies, for as long as this object exists.
 
-    was_read: bool = False
+    Code such as `asdict` asks for the list of fields, and then reads them in order. Its read of the
+    reference is discounted only once the copy is complete.
+    """
+
+    def __init__(self) -> None:
+        self._reads = 0
+        # The fields that were read since the list was asked for; None unless a copy is under way.
+        self._copied: list[str] | None = None
+
+    @property
+    def was_read(self) -> bool:
+        return self._reads > 0
 
     def watched(self, call: Call) -> Call:
         _WATCHERS[call.reference] = self
         return _WatchedCall(*astuple(call))
+
+    def note_access(self, name: str) -> None:
+        if name == "reference":
+            self._reads += 1
+        if name == "__dataclass_fields__":
+            self._copied = []
+        elif name in _FIELDS and self._copied is not None:
+            self._copied.append(name)
+            if self._copied == _FIELDS:
+                self.end_copy()
+
+    def end_copy(self) -> None:
+        if self._copied and self._copied[0] == "reference":
+            self._reads -= 1
+        self._copied = None
 
 
 # By reference, so that a copy finds its watcher however it was made.
@@ -29,18 +56,18 @@ _WATCHERS: Final = WeakValueDictionary[str, ReferenceReads]()
 
 
 class _WatchedCall(Call):
-    __slots__ = ("_is_listing",)
+    __slots__ = ()
+
+    def __init__(self, reference: str, *values: Any, **named: Any) -> None:
+        super().__init__(reference, *values, **named)
+        # `replace` reads only the fields that it keeps.
+        if watcher := _WATCHERS.get(reference):
+            watcher.end_copy()
 
     def __getattribute__(self, name: str) -> Any:
-        value = super().__getattribute__(name)
-        if name == "__dataclass_fields__":
-            # Code that asks for the list of fields, such as `asdict`, then reads all of them.
-            object.__setattr__(self, "_is_listing", True)
-        elif name == "reference" and getattr(self, "_is_listing", False):
-            object.__setattr__(self, "_is_listing", False)
-        elif name == "reference" and (watcher := _WATCHERS.get(value)):
-            watcher.was_read = True
-        return value
+        if watcher := _WATCHERS.get(super().__getattribute__("reference")):
+            watcher.note_access(name)
+        return super().__getattribute__(name)
 
     def __repr__(self) -> str:
         return repr(Call(*astuple(self)))

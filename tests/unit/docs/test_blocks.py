@@ -107,6 +107,9 @@ RUN_BY = {
     "unit/docs/test_web_protocol_page.py": ['"claim":', '"outcome": "prepared"'],
     "integration/examples/test_sql_service_on_ray.py": ["python sell.py"],
     "unit/telemetry/test_metrics_shipped.py": ["scrape_configs"],
+    "integration/failures/test_forgotten_rollbacks.py": [
+        "--rollbacks-of cards --not-served --dry-run"
+    ],
 }
 NOT_RUN = {
     "needs a Ray cluster of several machines": [

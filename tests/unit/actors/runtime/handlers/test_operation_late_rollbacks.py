@@ -32,6 +32,9 @@ OUTPUTS = {
     "pydantic": pydantic_core.to_json,
 }
 OTHER_USES = {
+    "list of fields": dataclasses.fields,
+    "some fields": lambda call: [getattr(call, one.name) for one in dataclasses.fields(call)[1:]],
+    "another reference": lambda call: dataclasses.replace(call, reference="other"),
     "comparison": lambda call: {call, copy.copy(call)},
     "other fields": lambda call: (call.idempotency_key, call.attempt, call.transaction, call.step),
 }

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import Abort, RollbackOrder, Saga, Step, StepFailed
+from raytx.orchestrator.core.commit.inquiries import answer_open
 from raytx.orchestrator.core.intake import Intake
 from raytx.wire.messages import ActKind, Inquiry, Kind, Status
 from raytx.wire.records import UNANSWERED, TransactionState
@@ -222,3 +223,21 @@ def test_the_steps_behind_a_refusal_delay_nothing_after_a_wake():
     bench.wait(6_000)
     assert bench.steps(Kind.PREPARE) == ["gpu", "card"]
     assert "gpu" in bench.undoing()
+
+
+def test_a_late_rollback_waits_for_no_other_rollback_after_a_restart():
+    async def function(tx, _):
+        with suppress(Abort):
+            async with tx.attempt():
+                await take(tx, name="room")
+                raise Abort("NO_ROOM")
+        await ship(tx, name="pay")
+        raise Abort("NO")
+
+    bench = UndoBench(function)
+    bench.submit()
+    bench.cancel()
+    bench.crash()
+    late_rollback = Inquiry(bench.id(), "room", 1, is_finished=True)
+    txn = bench.core._open.by_id[bench.id()]
+    assert answer_open(txn, late_rollback, bench.now_ms).kind is Kind.ROLLBACK
