@@ -168,8 +168,10 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     ),
     Hazard.UNSTABLE_KEY: HazardEntry(
         HazardScope.SERVICE,
-        "A call's idempotency key is missing, changes between tries, or is shared by two orders.",
-        "Send `call.idempotency_key`. A `PUT` or `DELETE` that never varies needs none.",
+        "A call's idempotency key is missing, changes between tries, or is shared by two orders. "
+        "Or a `@repeatable` handler takes effect again once its key is forgotten.",
+        "Send `call.idempotency_key`. A `PUT` or `DELETE` that never varies needs none. Do not "
+        "mark the refund of an amount as `@repeatable`.",
     ),
     Hazard.SWALLOWED_ERROR: HazardEntry(
         HazardScope.SERVICE,

@@ -2,14 +2,13 @@
 
 
 class NotSent(ConnectionError):  # noqa: N818 - reads as the call's result, like `Refused`
-    """Raise this in a provider's handler if the call has sent nothing. The step is retried.
+    """Raise this only if a handler's first request could not connect. The step is retried.
 
     The call counts as an outage, but it does not age the step's idempotency key, and needs no
     rollback. It says nothing about the step's earlier calls.
 
-    Raise it only if the handler's first request could not connect, and with redirects and the
-    client's own retries turned off. raytx cannot verify this: after a request that did arrive, it
-    may skip a refund or repeat a payment.
+    Redirects and the client's own retries must be turned off. raytx cannot verify that nothing was
+    sent: after a request that did arrive, it may skip a refund or repeat a payment.
     """
 
     def __str__(self) -> str:

@@ -98,7 +98,7 @@ class UnansweredCall(msgspec.Struct, frozen=True):
                     "then fulfil or refund the order by hand"
                 )
             case Remedy.CANCEL_AND_UNDO:
-                if_done = f"{cancel}, then undo it by hand, and look here again"
+                if_done = f"{cancel}, and look here again for how to undo it"
             case Remedy.CANCEL:
                 if_done = f"{cancel}, whose rollback undoes it"
         return (

@@ -1,7 +1,8 @@
 """Finds the handlers that raise `NotSent` although their provider has received a request.
 
 The provider goes down after each of a handler's requests in turn, with and without answering it.
-The check sees a request when the fake records it in `provider_books`.
+The check sees a request when the fake records it in `provider_books`, or when it passes through a
+`MockTransport`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from itertools import product
@@ -21,6 +22,7 @@ from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.app_code.user_code import app_line, fresh_context
 from raytx.errors import OutsideCall
 from raytx.hazards.rules import Hazard
+from raytx.lending import patches
 from raytx.testing.contract.forked import in_fork
 from raytx.testing.contract.harness import Sample, transaction_id
 from raytx.testing.contract.suspicions import Suspicion, unchecked
@@ -40,6 +42,7 @@ _CLIENTS: Final = (
     ("requests", "ConnectTimeout", "ConnectionError"),
     ("stripe", "APIConnectionError", "APIConnectionError"),
 )
+_TRANSPORT_METHODS: Final = ("handle_request", "handle_async_request")
 _REMEDY: Final = "raise it only if the handler's first request could not connect"
 _ONE_REQUEST: Final = "if both are one request, let the fake give only its first record a key"
 
@@ -60,6 +63,16 @@ class _FailingBooks(ProviderBooks):
         self.state = deepcopy(earlier.state)
         self._outage = outage
         self._refusals = 0
+        self._earlier = earlier
+
+    @property
+    def has_changed(self) -> bool:
+        return self.received > 0 or self.state.keys() != self._earlier.state.keys()
+
+    def refuse(self, refusal: type[Exception]) -> None:
+        if self._refusals < REFUSALS_MAX:
+            self._refusals += 1
+            raise refusal("the provider is unreachable")
 
     def hold(self, name: str, idempotency_key: str = "", *, amount: Amount | None = None) -> None:
         with self._request(idempotency_key):
@@ -85,9 +98,8 @@ class _FailingBooks(ProviderBooks):
             return
         # A fake records an instant charge as a hold with a key, and a capture without one.
         is_new_request = bool(idempotency_key or outage.lost_answer)
-        if is_new_request and self.received == outage.served and self._refusals < REFUSALS_MAX:
-            self._refusals += 1
-            raise outage.refusal("the provider is unreachable")
+        if is_new_request and self.received == outage.served:
+            self.refuse(outage.refusal)
         yield
         if outage.lost_answer and self.received == outage.served:
             raise outage.lost_answer("the provider has not answered")
@@ -134,9 +146,36 @@ def _check_handler(service: str, run: _Run, earlier: ProviderBooks) -> Iterator[
         books = _FailingBooks(earlier, outage)
         error = run(books)
         if isinstance(error, NotSent) and books.received:
-            yield _suspicion(service, outage, error)
+            yield _suspicion(service, outage.lost_answer, error)
             return
         yield None
+    books = _FailingBooks(earlier, None)
+    with _refusing_transports(books):
+        error = run(books)
+    if isinstance(error, NotSent) and books.has_changed:
+        yield _suspicion(service, None, error)
+
+
+@contextmanager
+def _refusing_transports(books: _FailingBooks) -> Iterator[None]:
+    """Refuse the requests that follow a change of the books, even those that the fake ignores."""
+
+    def refusing(handle: Callable[..., Any], refusal: type[Exception]) -> Callable[..., Any]:
+        def handle_or_refuse(transport: Any, request: Any) -> Any:
+            if books.has_changed:
+                books.refuse(refusal)
+            return handle(transport, request)
+
+        return handle_or_refuse
+
+    with ExitStack() as stack:
+        for name, method in product(("httpx", "httpx2"), _TRANSPORT_METHODS):
+            if module := sys.modules.get(name):
+                replacement = refusing(getattr(module.MockTransport, method), module.ConnectError)
+                stack.enter_context(
+                    patches.installed(f"{name}:MockTransport.{method}", replacement)
+                )
+        yield
 
 
 def _outages(requests: int) -> Iterator[_Outage]:
@@ -168,9 +207,9 @@ def _runner(
     return run
 
 
-def _suspicion(service: str, outage: _Outage, error: NotSent) -> Suspicion:
-    if outage.lost_answer:
-        failure = f"its answer is lost with {outage.lost_answer.__name__}: {_REMEDY}"
+def _suspicion(service: str, lost_answer: type[Exception] | None, error: NotSent) -> Suspicion:
+    if lost_answer:
+        failure = f"its answer is lost with {lost_answer.__name__}: {_REMEDY}"
     else:
         failure = f"a later request cannot connect: {_REMEDY} ({_ONE_REQUEST})"
     text = f"it raises NotSent when a request has taken effect and {failure}"

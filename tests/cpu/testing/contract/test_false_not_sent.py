@@ -154,3 +154,47 @@ def test_the_simulator_leaves_no_hold_for_a_request_that_was_not_sent(fault):
     scenario = given(app_of(deposits(hold=only_second_connects))).submitted("book", Stay())
     ended = scenario.provider("deposits", fault, after_ms=1).expect("COMMITTED")
     assert [hold.state for hold in ended.provider_books("deposits").holds.values()] == ["captured"]
+
+
+def over_http(paths, *, is_plain, is_in_state):
+    """Return a service whose every request raises `NotSent`. Its fake records only a "/debit"."""
+
+    def answer(request):
+        key = request.headers["Idempotency-Key"]
+        if request.url.path == "/debit" and is_in_state:
+            provider_books().state[key] = "debited"
+        elif request.url.path == "/debit":
+            provider_books().hold(key, key)
+            provider_books().capture(key)
+        return httpx2.Response(200)
+
+    options = {"base_url": "http://fake", "transport": httpx2.MockTransport(answer)}
+
+    class Vouchers(Service):
+        name = "vouchers"
+
+        async def perform_debit(self, call: Call, stay: Stay) -> None:
+            async with httpx2.AsyncClient(**options) as http:
+                for path in paths:
+                    with not_sent_after(UNCONNECTED):
+                        await http.post(path, headers={"Idempotency-Key": call.idempotency_key})
+
+    class PlainVouchers(Vouchers):
+        def perform_debit(self, call: Call, stay: Stay) -> None:
+            with httpx2.Client(**options) as http:
+                for path in paths:
+                    with not_sent_after(UNCONNECTED):
+                        http.post(path, headers={"Idempotency-Key": call.idempotency_key})
+
+    return PlainVouchers() if is_plain else Vouchers()
+
+
+@pytest.mark.parametrize("is_in_state", [False, True])
+@pytest.mark.parametrize("is_plain", [False, True])
+@pytest.mark.parametrize(("paths", "is_false"), [(["/debit"], False), (["/debit", "/left"], True)])
+def test_a_request_that_the_fake_does_not_record_may_fail_too(
+    paths, is_false, is_plain, is_in_state
+):
+    service = over_http(paths, is_plain=is_plain, is_in_state=is_in_state)
+    report = check_service(service, {"debit": [Stay()]}, cases=0)
+    assert [hazard_in(note) for note in report.notes] == ["false_not_sent"] * is_false

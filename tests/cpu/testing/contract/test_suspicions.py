@@ -26,6 +26,7 @@ from raytx import (
     State,
     Subflow,
     Tx,
+    repeatable,
 )
 from raytx.cli.main import cli
 from raytx.hazards.rules import hazard_in
@@ -350,3 +351,27 @@ def test_a_late_rollback_must_spare_the_next_attempt(undo, hazard, commits):
     report = check_service(by_guest(undo, commits=commits), {"take": [Stay(guest="a")]}, cases=0)
     assert hazards_of(report) == hazard
     assert report.ok is (not hazard)
+
+
+@pytest.mark.parametrize(
+    ("amount", "looks_first", "hazard"),
+    [(None, False, ""), (10, True, ""), (10, False, "unstable_key")],
+)
+def test_a_repeatable_handler_must_not_pay_an_amount_again(amount, looks_first, hazard):
+    class Vouchers(Service):
+        name = "vouchers"
+        commit_take = None
+
+        async def prepare_take(self, call: Call, stay: Stay) -> str:
+            provider_books().hold(call.reference, call.idempotency_key, amount=10)
+            provider_books().capture(call.reference)
+            return call.reference
+
+        @repeatable
+        async def rollback_take(self, call: Call, result: str) -> None:
+            hold = provider_books().holds.get(result)
+            if not (looks_first and hold and hold.state == "released"):
+                provider_books().release(result, call.idempotency_key, amount=amount)
+
+    report = check_service(Vouchers(), {"take": [Stay(guest="a")]}, cases=0)
+    assert hazards_of(report) == hazard
