@@ -470,9 +470,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         field="after",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
-        "`raytx resolve` applies only to a parked step, to a flow that is stuck at or after an "
-        "awaited `perform_` step, or to a transaction whose outcome is in doubt after a restore or "
-        "failover",
+        "`raytx resolve` applies only to a parked step, to the failing rollback of a step that its "
+        "flow has given up, to a flow that is stuck at or after an awaited `perform_` step, or to "
+        "a transaction whose outcome is in doubt after a restore or failover",
         "after a restore or failover, follow `raytx reconcile`; otherwise wait, or use `raytx "
         "retry` or `raytx cancel`",
     ),

@@ -17,6 +17,7 @@ import msgspec
 from raytx.orchestrator.core.policy.redrive_rules import successor
 from raytx.orchestrator.transaction_log.sleeper_counts import queue_counts
 from raytx.storage.log_rows import (
+    ABANDONING,
     FLOW_KINDS,
     STAGE_KINDS,
     count_queues,
@@ -173,7 +174,10 @@ class _Verification:
             problem = _check_ended(sequence, row)
         elif isinstance(record, Resolved):
             self._resolved[sequence] = (record.transaction, record.step)
-            problem = _check_resolved(sequence, record, row)
+            if record.is_abandoned:
+                problem = self._check_abandoned(sequence, row)
+            else:
+                problem = _check_resolved(sequence, record, row)
         elif isinstance(record, FlowRecord):
             problem = self._check_flow_record(sequence, record, row)
         elif isinstance(record, (Parked, Act)) and not row.begun_sequence < sequence:
@@ -202,6 +206,11 @@ class _Verification:
         if record.wait is None or is_woken or row.ended_sequence > 0:
             return ""
         return self._check_sleeper(sequence, record, record.wait.until_ms, row)
+
+    def _check_abandoned(self, sequence: int, row: _Row) -> str:
+        kinds = self._kinds[row.txn]
+        follows = any(at < sequence and kind == ABANDONING for at, kind in kinds.items())
+        return "" if follows else "it comes before any stage that abandons a step"
 
     def _check_deferral(self, sequence: int, row: _Row) -> str:
         if not 0 < row.decided_sequence < sequence:

@@ -201,8 +201,10 @@ def resolve(
 ) -> None:
     """Mark a parked step as done after you have committed it or rolled it back by hand.
 
-    The step must belong to a decided transaction, or be a perform_ step whose answer was lost. With
-    the --result of such a step, its flow continues without calling the provider again.
+    Before the transaction's decision, only two kinds of step can be resolved. One is a step of a
+    failed tx.attempt() block whose rollback has failed. The other is a perform_ step whose answer
+    was lost. With the --result of such a step, its flow continues without calling the provider
+    again.
 
     Without STEP, the command aborts a transaction that is parked with E_FAILOVER, or is parked or
     asleep after a perform_ step. It sends no rollback to providers, so that a captured payment

@@ -646,6 +646,9 @@ class Resolved(Wire, frozen=True, tag="resolved"):
     # Whether the service's ledger has yet to agree with the resolution. This is false for a
     # perform, which holds nothing.
     awaited: bool = True
+    # Whether a stage has abandoned the step, which is thus rolled back whatever the decision will
+    # be. The step need not be parked then, and `decision` is ABORT.
+    is_abandoned: bool = False
 
 
 class Act(Wire, frozen=True, tag="act"):
@@ -872,6 +875,13 @@ class StoredTransaction(Wire, frozen=True):
     def sent_steps(self) -> list[str]:
         """The starts and signals that have taken effect."""
         return [sent.step for sent in self.flow.sent] if self.flow else []
+
+    def has_abandoned(self, step: str) -> bool:
+        stages = self.flow.stages if self.flow else self.replacements
+        return any(step in stage.abandoned for stage in stages)
+
+    def is_resolved(self, step: str) -> bool:
+        return any(resolution.step == step for resolution in self.resolved)
 
     def with_records(self, records: FlowRecords) -> StoredTransaction:
         """Return a copy with these records. A saga that is awake keeps only a summary of them."""

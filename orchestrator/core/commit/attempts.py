@@ -147,7 +147,7 @@ class Attempts:
         # The advice for a forgotten key must appear, and must go once the call has been repeated.
         was_called = reply.calls > 0 or reply.status in (Status.NO, Status.NOT_YET)
         is_about_key = was_called and ErrorCode.KEY_FORGOTTEN in (reply.code, progress.error_code)
-        if is_new_code and (is_final or needs_operator or is_about_key):
+        if is_new_code and txn.decided and (is_final or needs_operator or is_about_key):
             # Park the step afresh, so that the operator sees why its target refuses it now.
             progress.set_parked(parked=False)
             is_refused = True

@@ -3,7 +3,7 @@
 Most rollbacks take milliseconds, so a wait is recorded only once the awaited rollback is slow.
 
 No rollback is parked before its flow's decision. If its provider may have forgotten its key, that
-is recorded as a wait too, about which an operator can make a statement.
+is recorded as a wait too. An operator ends it with a statement, or by resolving the step.
 """
 
 from __future__ import annotations

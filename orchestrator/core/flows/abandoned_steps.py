@@ -8,6 +8,9 @@ since the previous stage. The remaining rollbacks are resent after a restart or 
 A later step waits for a rollback at its own service, because the old hold might cause it to be
 refused. But if that rollback is itself waiting for another service, the step *passes* it as soon as
 that service fails or is slow.
+
+An operator can resolve a rollback that has failed. It then delays nothing, but is still sent until
+the service's ledger has recorded the resolution.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from raytx.orchestrator.core.policy import failures, rollbacks
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.snapshots import step_facts
-from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.wire.records import UNANSWERED, Staged
@@ -123,7 +126,7 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
         latest = max((stage_of(progress.step) for progress in delaying), default=0)
         steps = [progress for progress in steps if not waits_for_stage(progress, latest)]
     elif txn.has_direct_steps:
-        undos = [progress for progress in steps if handlers_of(progress.step)]
+        undos = [one for one in steps if handlers_of(one.step) and not one.resolved]
         steps = [progress for progress in steps if progress not in undos] + newest_undos(undos)
     return [one for one in steps if one.phase < Phase.FINISHING and not _meets_own_locks(txn, one)]
 
@@ -135,6 +138,26 @@ def release_rollback(protocol: TwoPhaseCommit, txn: Transaction, step: str) -> N
     progress = txn.steps.get(step)
     if progress is not None and progress.phase is Phase.FINISHING:
         protocol.retry_step(txn, progress, by_operator=True)
+
+
+def is_rollback_failing(txn: Transaction, step: str) -> bool:
+    """Whether an undecided transaction has abandoned the step, and its rollback has failed."""
+    progress = txn.steps.get(step)
+    if progress is None or txn.decided is not None:
+        return False
+    is_answered = progress.phase is Phase.FINISHING and progress.answered_attempt > 0
+    has_failed = is_answered and progress.error_code not in ("", UNANSWERED)
+    return has_failed or txn.trouble.has_forgotten_key(step)
+
+
+def resolve_rollback(protocol: TwoPhaseCommit, txn: Transaction, progress: StepProgress) -> None:
+    """Tell the service of a resolution before the decision, and send whatever has waited."""
+    protocol.finishing.rollback_waits.end_wait(txn, progress.step.name)
+    progress.note_error("")
+    if progress.phase is Phase.FINISHING:
+        protocol.retry_step(txn, progress, by_operator=True)
+    if txn.run_state is not RunState.QUEUED:
+        txn.driver.on_rollback_reply(txn, progress, "")
 
 
 def pass_blocked_rollbacks(txn: Transaction, flow: FlowProgress) -> set[str]:

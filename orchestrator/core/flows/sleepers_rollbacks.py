@@ -14,7 +14,11 @@ from collections.abc import Collection
 from typing import Final
 
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.core.flows.abandoned_steps import release_rollback, rollbacks_due
+from raytx.orchestrator.core.flows.abandoned_steps import (
+    is_rollback_failing,
+    release_rollback,
+    rollbacks_due,
+)
 from raytx.orchestrator.core.flows.step_answers import flow_of
 from raytx.orchestrator.core.recovery.recovery import Recovery
 from raytx.orchestrator.core.state.transaction import Transaction
@@ -43,6 +47,17 @@ class SleepersRollbacks:
         txn = self.by_id.get(sleeper.begun.transaction) or self._open_copy(sleeper)
         release_rollback(self._protocol, txn, step)
         self._review(txn)
+
+    def is_failing(self, sleeper: StoredTransaction, step: str) -> bool:
+        if (txn := self.by_id.get(sleeper.begun.transaction)) is not None:
+            return is_rollback_failing(txn, step)
+        return any(wait.step == step for wait in sleeper.forgotten_rollbacks)
+
+    def resolve(self, sleeper: StoredTransaction, step: str) -> None:
+        """Start over from records that include an operator's resolution of the step."""
+        self.drop(sleeper.begun.transaction)
+        txn = self._open_copy(sleeper)
+        self._protocol.finishing.rollback_waits.end_wait(txn, step)
 
     def on_reply(self, reply: Reply) -> None:
         if (txn := self.by_id.get(reply.transaction)) is not None:

@@ -481,7 +481,8 @@ class SagaReplacements:
         """
         delaying = txn.replacements().delaying
         is_undone_once = code == UNANSWERED
-        if progress.step.name not in delaying or not (progress.phase is _DONE or is_undone_once):
+        is_done = progress.phase is _DONE or progress.resolved
+        if progress.step.name not in delaying or not (is_done or is_undone_once):
             return False
         delaying.remove(progress.step.name)
         if is_undone_once:

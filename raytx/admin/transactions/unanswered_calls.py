@@ -19,8 +19,6 @@ class Remedy(StrEnum):
 
     # A commit, a rollback or an after-commit step.
     RESOLVE = "resolve"
-    # The same before the flow's decision, when no step can be resolved.
-    RESOLVE_LATER = "resolve_later"
     # The rollback of a prepare whose answer it needs.
     UNDO_AND_RESOLVE = "undo_and_resolve"
     # An awaited `perform_` step.
@@ -75,10 +73,6 @@ class UnansweredCall(msgspec.Struct, frozen=True):
         match self.remedy:
             case Remedy.RESOLVE:
                 if_done = resolve
-            case Remedy.RESOLVE_LATER:
-                if_done = f"{resolve}, once the flow has committed or aborted"
-                if not self.is_rollback:
-                    if_done = f"undo it at the provider, then {if_done}"
             case Remedy.UNDO_AND_RESOLVE:
                 if_done = f"undo it at the provider, then {resolve}"
                 if_not = "the same command. A retry would make the call, and then undo it"
@@ -139,7 +133,7 @@ def _call_of(stored: StoredTransaction, parked: Parked, acts: Sequence[Act]) -> 
         service=parked.service,
         reference="" if is_about_ask(parked.message) else f"{stored.begun.identity}-{step}",
         attempt=current_attempt(acts, step),
-        remedy=Remedy.RESOLVE_LATER if parked.is_wait else _remedy_for(stored, parked),
+        remedy=_remedy_for(stored, parked),
         may_cancel=is_open and (protection is None or protection.step == step),
         is_rollback=parked.reason_code == Reason.FORGOTTEN_ROLLBACK,
     )

@@ -34,6 +34,7 @@ from raytx import (
     repeatable,
 )
 from raytx.actors.runtime.providers.key_ages import KeyAges
+from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
 from raytx.orchestrator.core.flows import sleepers_rollbacks
 from raytx.orchestrator.transaction_log import store
@@ -120,6 +121,7 @@ class Sale(BaseModel):
     operation: str = "debit"
     step: str = "pay"
     aborts: bool = True
+    has_pivot: bool = False
 
 
 cards = Cards()
@@ -146,6 +148,8 @@ async def split(tx: Tx, sale: Sale) -> None:
 
 @Flow.define(services=[cards], events=[shipped])
 async def try_then_wait(tx: Tx, sale: Sale) -> None:
+    if sale.has_pivot:
+        await tx.step(cards.perform_thank)
     try:
         async with tx.attempt():
             await tx.step(cards.prepare_debit, name="first")
@@ -155,6 +159,8 @@ async def try_then_wait(tx: Tx, sale: Sale) -> None:
         if sale.operation == "bug":
             await tx.sleep(timedelta(milliseconds=1))
             raise KeyError from None
+        if sale.operation == "fallback":
+            await tx.step(cards.prepare_debit, name="other")
         await tx.wait(shipped, timeout=timedelta(days=90))
 
 
@@ -208,6 +214,11 @@ class CardShop:
 
     def wait_for_advice(self, key="o1"):
         return until(lambda: "look up step" in (shown := self.run(f"raytx show {key}")) and shown)
+
+    def audit(self):
+        found = audit(self.data, app)
+        assert found.ok, found
+        return found
 
     def wait_until_ended(self):
         until(lambda: self.client.transactions(TransactionQuery(state="open")).answer(), [])
@@ -473,6 +484,35 @@ def test_a_sleepers_rollback_is_parked_once_its_flow_is_decided(shop):
     shop.run("raytx resolve o1 pay --reason served")
     shop.wait_until_ended()
     assert (provider.calls["rollback pay"], provider.calls["rollback first"]) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    "sale", [{}, {"operation": "fallback"}, {"operation": "fallback", "has_pivot": True}]
+)
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_refund_that_has_taken_effect_is_resolved_before_the_decision(shop, sale, restarts):
+    provider.unanswered = {"rollback pay"}
+    shop.begin(try_then_wait, **sale)
+    if not sale:
+        shop.client.lookup(key="o1").waiting().answer(WAIT_S)
+    command = re.search("has taken effect: `(.*?)`\n", shop.wait_for_advice())[1]
+    provider.unanswered = set()
+    if restarts:
+        shop.restart()
+    assert "counts as rolled back" in shop.run(command)
+    shop.audit()
+
+    until(lambda: provider.calls["rollback first"])
+    shop.client.lookup(key="o1").waiting().answer(WAIT_S)
+    until(lambda: shop.audit().asserted, 0)
+    assert FORGOTTEN not in shop.run("raytx status")
+    shop.restart()
+    shop.client.signal(shipped, True, key="o1").answer(WAIT_S)
+    shop.wait_until_ended()
+    shop.audit()
+    assert "resolved as rolled back" in shop.run("raytx show o1")
+    assert (provider.calls["rollback pay"], provider.calls["rollback first"]) == (1, 1)
+    assert provider.calls["commit other"] == (1 if sale else 0)
 
 
 def test_the_rollback_of_a_parked_flow_is_released_without_retrying_the_flow(shop):

@@ -10,7 +10,7 @@ from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.wire.log_messages import AppendResult, AppendStatus
 from raytx.wire.messages import ActKind
-from raytx.wire.records import Act, LoggedStep, Parked, Record, Resolved
+from raytx.wire.records import Act, LoggedStep, Parked, Record, Resolved, Staged
 
 WHO = "operator"
 WHY = "because"
@@ -26,6 +26,7 @@ class SimulatedOperator:
         self._cluster = cluster
         # Steps that the log records as resolved but that their ledgers do not confirm yet.
         self._resolved: set[tuple[str, str]] = set()
+        self._abandoned: set[tuple[str, str]] = set()
         # The Parked records stored so far. They are tracked because a retried append contains them
         # again.
         self._stored_parked: set[Parked] = set()
@@ -40,6 +41,8 @@ class SimulatedOperator:
                 continue
             if isinstance(record, Resolved):
                 self._check(record)
+            elif isinstance(record, Staged):
+                self._abandoned.update((record.transaction, step) for step in record.abandoned)
             elif isinstance(record, Parked) and not record.is_wait:
                 self._parked(record)
 
@@ -67,6 +70,19 @@ class SimulatedOperator:
         self._cluster.after(delay_ms, None, partial(self._change, ActKind.RESUME, flow, service))
 
     def _check(self, record: Resolved) -> None:
+        if record.is_abandoned:
+            self._check_abandoned(record)
+        else:
+            self._check_parked(record)
+        if record.awaited:
+            self._resolved.add((record.transaction, record.step))
+
+    def _check_abandoned(self, record: Resolved) -> None:
+        if (record.transaction, record.step) not in self._abandoned:
+            problem = f"{record.transaction} {record.step} is resolved, but was never abandoned"
+            self._cluster.violation(Guarantee.DECIDED, problem)
+
+    def _check_parked(self, record: Resolved) -> None:
         cluster = self._cluster
         decided = cluster.decisions.get(record.transaction)
         resolved = f"{record.transaction} {record.step} is resolved as {record.decision.name}"
@@ -75,8 +91,6 @@ class SimulatedOperator:
             cluster.violation(Guarantee.DECIDED, f"{resolved}, but the decision is {found}")
         if (record.transaction, record.step) not in cluster.parked:
             cluster.violation(Guarantee.DECIDED, f"{resolved}, but was never parked")
-        if record.awaited:
-            self._resolved.add((record.transaction, record.step))
 
     def _act(self) -> None:
         cluster = self._cluster

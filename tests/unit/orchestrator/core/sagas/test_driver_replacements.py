@@ -107,6 +107,23 @@ def test_rollbacks_keep_their_reversed_order(is_cancelled):
     assert "charge" in bench.steps(Kind.ROLLBACK)
 
 
+@pytest.mark.parametrize("crashes", [False, True])
+def test_an_operator_can_resolve_the_rollback_for_which_the_saga_waits(crashes):
+    def latest_rollback():
+        return [one for one in bench.sent if (one.step, one.kind) == ("ship", Kind.ROLLBACK)][-1]
+
+    bench = RenewalBench(rollback_order=RollbackOrder.REVERSED)
+    bench.crash("ship", "ship.r1")
+    bench.reply(latest_rollback(), Status.ERROR, code="E_KEY_FORGOTTEN", message="no luck")
+    assert bench.said(bench.act(ActKind.RESOLVE, "ship", key="renewal")) == ("ACTED", "")
+    assert "charge.r1" in bench.steps(Kind.PREPARE)
+    if crashes:
+        bench.crash("ship", "ship.r1")
+    assert latest_rollback().resolved
+    bench.reply(latest_rollback(), Status.ACK)
+    assert bench.stored("renewal").resolved == []
+
+
 def test_at_the_limit_only_an_operator_allows_a_further_replacement():
     bench = RenewalBench()
     for number in range(1, REPLACEMENTS_MAX + 2):
