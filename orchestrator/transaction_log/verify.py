@@ -227,7 +227,8 @@ class _Verification:
         self._sleepers += 1
         wakes_ms = [WAKE_CANCELLED] if row.decided_sequence else [WAKE_SIGNALLED, until_ms]
         found = self._waits.get(row.txn)
-        if record.has_rollbacks and found and not row.decided_sequence:
+        has_abandoned = ABANDONING in self._kinds[row.txn].values()
+        if has_abandoned and found and not row.decided_sequence:
             # The sleeper is due earlier while its rollbacks are being checked.
             wakes_ms.append(min(max(found[2], WAKE_SIGNALLED), until_ms))
         expected = [(record.number, sequence, wake_ms) for wake_ms in wakes_ms]

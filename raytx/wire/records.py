@@ -446,6 +446,12 @@ class Acknowledged(Wire, frozen=True, tag="acknowledged"):
     transaction: str
 
 
+class RollingBack(Wire, frozen=True, tag="rolling_back"):
+    """Tells the log that a sleeper has an unfinished rollback; never stored."""
+
+    transaction: str
+
+
 class RolledBack(Wire, frozen=True, tag="rolled_back"):
     """Tells the log that a sleeper's abandoned steps are all rolled back; never stored."""
 
@@ -683,7 +689,7 @@ class Act(Wire, frozen=True, tag="act"):
 
 
 FlowRecord = Staged | Woken | Signalled | Sent
-Notice = Acknowledged | RolledBack
+Notice = Acknowledged | RollingBack | RolledBack
 Record = Begun | Decided | Notice | Ended | Parked | CancelledKey | Resolved | Act | FlowRecord
 
 

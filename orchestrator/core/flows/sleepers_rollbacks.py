@@ -5,6 +5,9 @@ and the log then reports the sleeper as due from time to time, without waking it
 copy of the transaction that runs no code and can decide nothing. That copy only sends the rollbacks
 in their order. Once they are done, a `RolledBack` record ends the log's checks.
 
+The stages of releases up to 0.13.0 do not say that rollbacks are left. For such a sleeper, the
+checks begin when a service asks about one of its abandoned steps.
+
 A copy may be dropped at any time, because the next check or the wake starts over.
 """
 
@@ -22,8 +25,8 @@ from raytx.orchestrator.core.flows.abandoned_steps import (
 from raytx.orchestrator.core.flows.step_answers import flow_of
 from raytx.orchestrator.core.recovery.recovery import Recovery
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.wire.messages import Reply
-from raytx.wire.records import RolledBack, StoredTransaction
+from raytx.wire.messages import Inquiry, Reply
+from raytx.wire.records import RolledBack, RollingBack, StoredTransaction
 
 # Beyond this number, each new copy replaces the oldest one.
 COPIES_MAX: Final = 1_024
@@ -41,6 +44,14 @@ class SleepersRollbacks:
         """Send a sleeper's rollbacks, unless that is under way already."""
         if sleeper.begun.transaction not in self.by_id:
             self._open_copy(sleeper)
+
+    def on_inquiry(self, stored: StoredTransaction, inquiry: Inquiry) -> None:
+        """Make the log check a sleeper's rollbacks, if a service has yet to finish one."""
+        records = stored.sleeper
+        if records is None or records.wait is None or records.wake_ms != records.wait.until_ms:
+            return
+        if stored.has_abandoned(inquiry.step) and not inquiry.is_finished:
+            self._protocol.call.append(RollingBack(inquiry.transaction))
 
     def release(self, sleeper: StoredTransaction, step: str) -> None:
         """Send a rollback again, now that the log has an operator's statement about it."""

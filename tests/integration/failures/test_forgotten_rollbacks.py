@@ -10,6 +10,7 @@ from datetime import timedelta
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
@@ -37,6 +38,7 @@ from raytx.actors.runtime.providers.key_ages import KeyAges
 from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
 from raytx.orchestrator.core.flows import sleepers_rollbacks
+from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.transaction_log import store
 from raytx.storage.restores import ROLLBACK_NOTES_MS
 
@@ -383,6 +385,28 @@ def test_an_upgrade_counts_an_unfinished_refund_as_sent(tmp_path, monkeypatch):
         assert provider.calls["rollback pay"] == calls
     finally:
         shop.client._close_and_log(0)
+
+
+def test_a_sleepers_refund_from_a_former_release_is_reported(shop, monkeypatch):
+    def unmarked(driver, txn, record):
+        log_stage(driver, txn, replace(record, has_rollbacks=False))
+
+    log_stage = FlowDriver._log_stage
+    with monkeypatch.context() as former_release:
+        former_release.setattr(FlowDriver, "_log_stage", unmarked)
+        shop.restart()
+        provider.unanswered = {"rollback pay"}
+        shop.begin(try_then_wait)
+        shop.client.lookup(key="o1").waiting().answer(WAIT_S)
+    provider.unanswered = set()
+    shop.restart(after_hours=2)
+
+    until(lambda: RELEASE in shop.run("raytx status"))
+    shop.audit()
+    assert shop.release() == {"done": 1}
+    until(lambda: provider.calls["rollback first"])
+    until(lambda: FORGOTTEN not in shop.run("raytx status"))
+    assert provider.calls["rollback pay"] == 2
 
 
 def test_one_command_releases_the_rollbacks_of_one_service_and_nothing_else(shop, monkeypatch):

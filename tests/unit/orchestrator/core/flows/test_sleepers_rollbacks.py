@@ -3,14 +3,16 @@
 from contextlib import suppress
 
 import pytest
+from msgspec.structs import replace
 
 from raytx import Abort
 from raytx.orchestrator.core.flows import sleepers_rollbacks
+from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.policy.rollbacks import CHECK_MS_MAX
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.storage.memory.journal import Journal
 from raytx.storage.memory.log_tables import MemoryLogTables
-from raytx.wire.messages import Kind, Status
+from raytx.wire.messages import Inquiry, Kind, Status
 from raytx.wire.records import TransactionState, Woken
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, approval, ship, take
 from unit.orchestrator.core.flows.undo_bench import UndoBench
@@ -67,6 +69,33 @@ def test_a_successor_sends_a_rollback_for_which_no_service_would_ask(bench):
     bench.crash()
     bench.wait(CHECK_MS_MAX)
     assert bench.undoing() == {"gpu"}
+
+
+@pytest.mark.parametrize(
+    ("step", "is_finished", "undoing"),
+    [
+        ("machine", False, {"machine"}),
+        ("gpu", False, {"machine"}),
+        ("machine", True, set()),
+        ("other", False, set()),
+    ],
+)
+def test_an_inquiry_begins_the_checks_of_an_unmarked_sleeper(
+    monkeypatch, step, is_finished, undoing
+):
+    def unmarked(driver, txn, record):
+        log_stage(driver, txn, replace(record, has_rollbacks=False))
+
+    log_stage = FlowDriver._log_stage
+    monkeypatch.setattr(FlowDriver, "_log_stage", unmarked)
+    bench = UndoBench(gives_up_and_waits)
+    bench.submit()
+    bench.tick(1_100)
+    inquiry = Inquiry(bench.id(), step, epoch=1, is_finished=is_finished)
+    bench.run(bench.core.check_rollbacks([inquiry], {bench.id(): bench.stored()}, bench.now_ms))
+    bench.crash()
+    bench.wait(CHECK_MS_MAX)
+    assert bench.undoing() == undoing
 
 
 def test_a_long_outage_is_checked_less_and_less_often_and_adds_no_stage(bench):
