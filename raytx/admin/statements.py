@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import dropwhile
 from typing import Final, NamedTuple
 
 from raytx.admin.transactions.unanswered_calls import (
@@ -16,7 +17,8 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.shared_policy.provider_keys import LOOKED_UP_CODES, current_attempt
 from raytx.wire.messages import ActKind
-from raytx.wire.records import Act, StoredTransaction
+from raytx.wire.reasons import Reason
+from raytx.wire.records import Act, Parked, Record, StoredTransaction
 
 _LOADED_AT_ONCE: Final = 64
 _REPEATED_SINCE: Final = "raytx may have made a call since the one that you looked up"
@@ -25,7 +27,8 @@ _REPEATED_SINCE: Final = "raytx may have made a call since the one that you look
 class CallStatement(NamedTuple):
     """The provider has no record of this attempt. An empty step stands for all parked calls.
 
-    With `rollbacks_of`, it stands only for the calls of that service's `rollback_` handlers.
+    With `rollbacks_of`, it stands only for the calls of that service's `rollback_` handlers,
+    and `attempt` counts only the statements about each of those.
     """
 
     step: str
@@ -58,7 +61,9 @@ def statements_for(
         acts = log.all_acts(transaction)
         if given and given.rollbacks_of:
             calls = _rollbacks_at(given.rollbacks_of, stored, acts)
-            found[transaction] = _judge_rollbacks(calls, given)
+            # Read this after `acts`, so that a statement that is stored in between counts.
+            history = [one.record for one in log.history(transaction)]
+            found[transaction] = _judge_rollbacks(calls, history, given)
         elif verdict := _judge(kind, stored, acts, given):
             found[transaction] = verdict
     return found
@@ -121,12 +126,26 @@ def _rollbacks_at(
 
 
 def _judge_rollbacks(
-    calls: list[UnansweredCall], given: CallStatement
+    calls: list[UnansweredCall], history: Sequence[Record], given: CallStatement
 ) -> list[CallStatement] | Refusal:
     if not calls:
         return _refusal(f"no rollback at {given.rollbacks_of} has a forgotten key", calls)
-    named = [CallStatement(one.step, one.attempt) for one in calls if one.attempt == given.attempt]
+    meant = (one for one in calls if _attempt_of_rollback(history, one.step) == given.attempt)
+    named = [CallStatement(one.step, one.attempt) for one in meant]
     return named or _refusal(_REPEATED_SINCE, calls)
+
+
+def _attempt_of_rollback(history: Sequence[Record], step: str) -> int:
+    """Count the statements about a step only from the first time that its rollback was stopped."""
+    since = dropwhile(lambda record: not _stops_rollback(record, step), history)
+    acts = (record for record in since if isinstance(record, Act) and record.step == step)
+    return current_attempt(acts, step)
+
+
+def _stops_rollback(record: Record, step: str) -> bool:
+    if not isinstance(record, Parked):
+        return False
+    return record.step == step and record.reason_code == Reason.FORGOTTEN_ROLLBACK
 
 
 def _refusal(problem: str, calls: Iterable[UnansweredCall]) -> Refusal:

@@ -453,6 +453,31 @@ def test_the_same_command_does_not_release_a_rollback_twice(shop, flow):
     until(lambda: provider.calls["rollback pay"], 3)
 
 
+@pytest.mark.parametrize("earlier", ["prepare", "restore"])
+def test_the_command_counts_only_the_statements_about_the_rollback(shop, earlier):
+    if earlier == "prepare":
+        provider.unanswered = {"prepare pay"}
+        shop.begin()
+        until(shop.parked, ["prepare_debit"])
+    else:
+        shop.client.submit(pay_then_wait, Sale(), key="o1").waiting().answer(WAIT_S)
+        shop.back_up()
+        shop.restore()
+    provider.unanswered = {"rollback pay"}
+    shop.run("raytx retry o1 --not-served")
+    if earlier == "restore":
+        shop.run("raytx cancel o1")
+    until(shop.parked, ["rollback_debit"])
+    calls = provider.calls["rollback pay"]
+
+    assert shop.release() == {"done": 1}
+    until(lambda: provider.calls["rollback pay"], calls + 1)
+    until(shop.release, {"refused": 1})
+    assert provider.calls["rollback pay"] == calls + 1
+    until(lambda: shop.release("--attempt 2") == {"done": 1})
+    until(lambda: provider.calls["rollback pay"], calls + 2)
+
+
 @pytest.mark.parametrize(
     "options",
     [
