@@ -92,9 +92,23 @@ class RefundChecks:
         cluster.run_as(cluster.client, partial(act, attempt=attempt))
 
 
+class ResolvingChecks(RefundChecks):
+    """Plays an operator who finds that every such refund has taken effect."""
+
+    def _release(self, transaction, step):
+        client = self._cluster.client
+        act = partial(client.act, ActKind.RESOLVE, transaction, step, "operator", "refunded")
+        self._cluster.run_as(client, act)
+
+
 class Regrets(Workload):
     def watch(self, cluster):
         RefundChecks(cluster)
+
+
+class ResolvedRegrets(Workload):
+    def watch(self, cluster):
+        ResolvingChecks(cluster)
 
 
 @pytest.fixture
@@ -105,6 +119,12 @@ def simulator():
 
 def test_random_schedules_pass(simulator):
     assert [run.violation for run in map(simulator.run, SEEDS) if run.violation] == []
+
+
+def test_random_schedules_pass_if_the_refunds_are_resolved():
+    with patch.object(SimulatedService, "load_keys_kept_ms", return_value=0):
+        simulator = Simulator(ResolvedRegrets(App(flows=[regret]), flow="regret"))
+        assert [run.violation for run in map(simulator.run, SEEDS) if run.violation] == []
 
 
 def test_a_rollback_that_ignores_its_key_is_found(simulator):
