@@ -221,9 +221,9 @@ LOG: Final = (
         "the log does not compare a resolution with its decision",
         (
             Edit(
-                f"{_APPEND_GROUP}._resolve",
-                "transaction.decided.decision is not record.decision",
-                "False",
+                f"{_APPEND_GROUP}._may_resolve",
+                "transaction.decided.decision is record.decision",
+                "True",
             ),
         ),
         "log",

@@ -144,9 +144,7 @@ class Attempts:
         is_new_code = progress.parked and reply.code != progress.error_code
         is_own = progress.step_kind is StepKind.SEND
         is_final = is_own and (is_refused or reply.code == ErrorCode.UNKNOWN)
-        # The advice for a forgotten key must appear, and must go once the call has been repeated.
-        was_called = reply.calls > 0 or reply.status in (Status.NO, Status.NOT_YET)
-        is_about_key = was_called and ErrorCode.KEY_FORGOTTEN in (reply.code, progress.error_code)
+        is_about_key = _is_about_key(progress, reply)
         if is_new_code and txn.decided and (is_final or needs_operator or is_about_key):
             # Park the step afresh, so that the operator sees why its target refuses it now.
             progress.set_parked(parked=False)
@@ -203,6 +201,12 @@ class Attempts:
     def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
         order = order_facts(txn, self._call)
         self._call.enforce(txn, deadlines.on_queue(order, progress.first_sent_ms, wait_ms))
+
+
+def _is_about_key(progress: StepProgress, reply: Reply) -> bool:
+    """The advice for a forgotten key must appear, and must go once the call has been repeated."""
+    was_called = reply.calls > 0 or reply.status in (Status.NO, Status.NOT_YET)
+    return was_called and ErrorCode.KEY_FORGOTTEN in (reply.code, progress.error_code)
 
 
 def _is_limited_prepare(reply: Reply) -> bool:
