@@ -142,6 +142,21 @@ def test_a_running_flow_undoes_its_abandoned_steps_newest_first():
     assert bench.rounds()[:2] == [{"c"}, {"b"}]
 
 
+@pytest.mark.parametrize("order", RollbackOrder)
+def test_a_running_flow_does_not_wait_for_a_resolved_undo(order):
+    async def function(tx):
+        await with_a_failed_attempt(tx)
+        await tx.step("north.pay", Number(), name="pay")
+
+    bench = FinishBench(function, order)
+    bench.reply(bench.sent[-1], Status.ERROR, code="E_SERVICE_ERROR", message="KeyError")
+    assert bench.waiting() == {"c"}
+    bench.act(ActKind.RESOLVE, "c")
+    assert bench.waiting() == {"b", "c"}
+    bench.acknowledge("b")
+    assert "pay" in bench.steps(Kind.PREPARE)
+
+
 @pytest.mark.parametrize(("aborts", "first", "second"), [(True, "b", "a"), (False, "a", "b")])
 def test_a_parked_handler_delays_the_next_one_until_an_operator_resolves_it(aborts, first, second):
     bench = FinishBench(flow("a", "b", aborts=aborts))
