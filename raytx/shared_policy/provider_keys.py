@@ -83,8 +83,9 @@ def is_outdated(act: Act, earlier: Iterable[Act]) -> bool:
 
 def rollback_remedy(service: str) -> str:
     return (
-        "If a repeat of the handler is harmless, mark it with `@raytx.repeatable` and deploy. If "
-        "the provider has no record of any of these rollbacks, "
+        "If a repeat of the handler is harmless, unlike the refund of an amount, mark it with "
+        "`@raytx.repeatable` and deploy. If the provider has carried out none of the service's "
+        "stopped rollbacks, "
         f"`raytx retry --rollbacks-of {service} --not-served` sends them all again"
     )
 
