@@ -11,6 +11,7 @@ import msgspec
 
 from raytx.wire.ids import epoch_of
 from raytx.wire.messages import Wire
+from raytx.wire.receipt_names import LostPeriod
 from raytx.wire.records import Act, Begun, Decided, Record, StoredTransaction
 
 # The meta value of the log with a list of `Decider`s. It exists only in formats 26 and 27.
@@ -364,6 +365,8 @@ class TakeReply(Wire, frozen=True):
     notes_since_ms: int = 0
     # See `ROLLBACK_NOTES_MS`.
     rollback_notes_ms: int = 0
+    # The period of each loss, even a closed one.
+    lost_windows: tuple[LostPeriod, ...] = ()
 
 
 class Undone(msgspec.Struct, frozen=True, array_like=True):

@@ -560,6 +560,8 @@ class SubflowCall(Wire, frozen=True):
     receipt_name: str = ""
     # Whether nobody is waiting for the parent, so that other new work goes first.
     is_background: bool = False
+    # How early a lost run may have undone the parent's step, or 0; from data format 32 on.
+    lost_undo_ms: int = 0
 
     @property
     def role(self) -> str:

@@ -123,7 +123,7 @@ class CommittedVote(NamedTuple):
 
 
 class LostPeriod(NamedTuple):
-    """Spans all losses of commits that no operator has closed, in Unix ms; both 0 without one."""
+    """Spans one or more losses of commits, in Unix ms; both 0 without one."""
 
     since_ms: int = 0
     until_ms: int = 0

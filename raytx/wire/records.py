@@ -411,8 +411,6 @@ class Decided(Wire, frozen=True, tag="decided"):
     is_resolved: bool = False
     # For an abort, a `Reason`; None if a release up to 0.8.0 stored the record.
     reason_code: str | None = None
-    # For the cancel of work that is in doubt, how early its lost run may have undone its steps.
-    lost_call_ms: int = 0
 
     @property
     def has_results(self) -> bool:

@@ -7,6 +7,7 @@ from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep
 from raytx.orchestrator.core.flows.subflow_steps import with_child_terms
 from raytx.orchestrator.core.flows.wake_cause import has_waited
 from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.policy.lost_rollbacks import earliest, lost_rollback_ms, lost_undo_ms
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
@@ -14,7 +15,7 @@ from raytx.orchestrator.core.state.urgency import urgency_of
 from raytx.wire.direct_steps import Direct, DirectTerms
 from raytx.wire.messages import NO_CALL, CallTerms, Command, Kind, LockTerms, SqlTerms
 from raytx.wire.receipt_names import OrderName
-from raytx.wire.records import StoredTransaction
+from raytx.wire.records import FlowRecords, StoredTransaction
 from raytx.wire.step_names import StepKind
 
 _OVERDUE = CallTerms(is_overdue=True)
@@ -65,26 +66,38 @@ def with_keys(command: Command, call: CoreCall, txn: Transaction | StoredTransac
     notes_since_ms = call.rollback_notes_ms if is_rollback else call.notes_since_ms
     if begun.began_ms < notes_since_ms:
         terms = CallTerms(decided_ms=_decided_ms(txn, command.step), notes_since_ms=notes_since_ms)
-    if is_rollback and txn.decided and txn.decided.lost_call_ms:
-        terms = replace(terms, lost_call_ms=txn.decided.lost_call_ms)
+    if call.lost_windows:
+        terms = replace(terms, lost_call_ms=_undone_ms(command, call, txn))
     if isinstance(txn, Transaction):
         if txn.trouble.looked_up_ms and command.step in txn.trouble.looked_up_ms:
             looked_up_ms = txn.trouble.looked_up_ms[command.step]
             terms = replace(terms, looked_up_ms=looked_up_ms, lost_call_ms=0)
         elif txn.lost_run.is_in_doubt:
             since_ms = call.lost_since_ms or begun.began_ms
-            terms = replace(terms, lost_call_ms=txn.lost_run.called_ms(command.step, since_ms))
+            called_ms = txn.lost_run.called_ms(command.step, since_ms)
+            terms = replace(terms, lost_call_ms=earliest(called_ms, terms.lost_call_ms))
     identity = "" if begun.identity == begun.transaction else begun.identity
     return replace(command, identity=identity, call=terms)
 
 
+def _undone_ms(command: Command, call: CoreCall, txn: Transaction | StoredTransaction) -> int:
+    """Return how early a lost run may have made this call to undo a step, or else 0."""
+    if command.kind is Kind.ROLLBACK:
+        return lost_rollback_ms(txn.begun, _records_of(txn), command.step, call.lost_windows)
+    return lost_undo_ms(txn.begun)
+
+
 def _decided_ms(txn: Transaction | StoredTransaction, step: str) -> int:
     """Return when the flow abandoned the step, or else the time of the decision, or else 0."""
-    records = txn.flow.records if isinstance(txn.flow, FlowProgress) else txn.flow
+    records = _records_of(txn)
     for stage in records.stages if records else ():
         if step in stage.abandoned:
             return stage.at_ms
     return txn.decided.at_ms if txn.decided else 0
+
+
+def _records_of(txn: Transaction | StoredTransaction) -> FlowRecords | None:
+    return txn.flow.records if isinstance(txn.flow, FlowProgress) else txn.flow
 
 
 def _may_park(txn: Transaction) -> bool:

@@ -37,8 +37,6 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     # how early the lost run may have made the current call.
     has_no_receipt: bool = False
     earliest_call_ms: int = 0
-    # The `Decided.lost_call_ms` of an operator's cancel.
-    undone_ms: int = 0
 
     def restore(self, stored: StoredTransaction, *, is_in_doubt: bool) -> None:
         self.note_served(stored.served or ())
@@ -53,11 +51,6 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
         self.finding = finding
         self.served = tuple(map(served_step, finding))
         self.needs_finding = False
-
-    def allow_abort(self, lost_since_ms: int) -> None:
-        if self.is_in_doubt:
-            self.undone_ms = lost_since_ms
-        self.note_served(())
 
     def note_earlier_steps(self, steps: Iterable[str]) -> None:
         if self.is_in_doubt:
