@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from raytx.orchestrator.core.policy.lost_requests import awaits_close
 from raytx.wire.receipt_names import LostPeriod
-from raytx.wire.records import Begun, FlowRecords
+from raytx.wire.records import Begun, FlowRecords, Staged
 
 
 def lost_rollback_ms(
@@ -42,14 +42,18 @@ def earliest(*times_ms: int) -> int:
 
 
 def _may_have_reached(begun: Begun, records: FlowRecords | None, step: str, loss_ms: int) -> bool:
-    """Only a timer in the surviving log proves that the lost run has not passed it."""
     start_ms = begun.due_ms or max(begun.began_ms, begun.start_ms)
     if start_ms >= loss_ms or awaits_close(begun, loss_ms):
         return False
     for stage in records.stages if records else ():
         if any(logged.name == step for logged in stage.steps):
             return True
-        wait = stage.wait
-        if wait is not None and not wait.event and stage.at_ms < loss_ms <= wait.until_ms:
+        if _sleeps_through(stage, loss_ms):
             return False
     return True
+
+
+def _sleeps_through(stage: Staged, loss_ms: int) -> bool:
+    """Only a timer in the surviving log proves that. An event may have come at any time."""
+    wait = stage.wait
+    return wait is not None and not wait.event and stage.at_ms < loss_ms <= wait.until_ms
