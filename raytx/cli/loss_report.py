@@ -58,6 +58,7 @@ def status_json(status: LossStatus, review: Review | None) -> dict[str, Any]:
         "sleeping": [_plain(work) for work in found.sleeping],
         "sleeping_flows": msgspec.to_builtins(found.sleeping_flows),
         "retried": list(map(as_written, found.retried)),
+        "stopped_rollbacks": found.stopped_rollbacks,
         "subflows": [_plain_lost(one) for one in found.subflows],
         "direct_steps": [_plain_lost(one) for one in found.direct_steps],
         "settle": msgspec.to_builtins(status.settlement),
@@ -275,6 +276,11 @@ def _listed_work(found: Reconciliation) -> Iterator[Text]:
         count = plural(sum(work.saga == flow for work in sleeping), "sleeper")
         lines = _advice_lines("for all at once", advice)
         yield Text("\n".join((f"\n  {flow} has {count} to check", *lines)))
+    if found.parked or sleeping:
+        yield Text(
+            "\nNone of these commands states that a refund is unpaid. A rollback that may repeat "
+            "one under a forgotten key stops with E_KEY_FORGOTTEN, so that you can look it up."
+        )
 
 
 def _counted_work(found: Reconciliation) -> Iterator[Text]:
@@ -347,7 +353,7 @@ def _item(work: DoubtfulWork, notes: Sequence[str] = ()) -> Text:
         "if the request is the same": work.if_same_request,
         "if you know the served steps": work.if_steps_known,
         "if served": work.if_served,
-        "if cancelled": work.if_cancelled,
+        "if cancelled or refunded": work.if_cancelled,
         "otherwise": work.otherwise,
     }
     for case, advice in cases.items():

@@ -48,6 +48,12 @@ def _steps(status: LossStatus, review: Review | None, options: ExportOptions) ->
     if found.losses:
         closing = options.command("--close") if options.caught_up else "raytx reconcile --close"
         yield f"{_before_closing(review, options)}close the loss with `{closing}`"
+    for service in found.stopped_rollbacks:
+        yield (
+            f"look up the stopped rollbacks of {service} at its provider, because the lost run may "
+            f"have refunded them. `raytx retry --rollbacks-of {service} --not-served --dry-run` "
+            "lists them, and `raytx show ID` has the commands for each"
+        )
 
 
 def _repairs(status: LossStatus, again: str) -> Iterator[str]:

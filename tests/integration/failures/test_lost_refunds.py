@@ -1,6 +1,8 @@
 """A refund that a lost run may have paid is not paid again, whatever causes its rollback."""
 
 import re
+import shlex
+import shutil
 import subprocess
 import time
 from collections import Counter
@@ -9,8 +11,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from pydantic import BaseModel
+from typer.testing import CliRunner
 
-from integration.failures.test_forgotten_rollbacks import HOUR_MS, CardShop
 from polling import WAIT_S, until
 from raytx import (
     Abort,
@@ -28,9 +30,11 @@ from raytx import (
     connect,
     repeatable,
 )
+from raytx.cli.main import cli
 from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import find_programs
 
+HOUR_MS = 3_600_000
 NOT_SERVED = "raytx retry o1 --not-served"
 NOTHING_LOST = "raytx reconcile --nothing-lost --yes"
 CANCEL = "raytx cancel o1"
@@ -182,9 +186,32 @@ app = App(
 )
 
 
-class Shop(CardShop):
+class Shop:
+    def __init__(self, data):
+        self.data = data
+        self.ahead_ms = 0
+
     def start(self):
         self.client = connect(self.data, app=app, in_process=True)
+
+    def restart(self, after_hours=0):
+        self.client._close_and_log(0)
+        self.ahead_ms += after_hours * HOUR_MS
+        self.start()
+
+    def back_up(self):
+        self.run(f"raytx backup {self.data}-backup")
+
+    def restore(self, after_hours=0):
+        self.data = shutil.copytree(f"{self.data}-backup", f"{self.data}-restored", symlinks=True)
+        self.restart(after_hours)
+
+    def run(self, command):
+        words = [*shlex.split(command)[1:], "--data", str(self.data)]
+        return CliRunner().invoke(cli, words, env={"COLUMNS": "900"}).output
+
+    def open_orders(self):
+        return self.client.transactions(TransactionQuery(state="open")).answer()
 
     def sell(self, flow, operation="debit"):
         """Leave the order asleep in a backup."""
@@ -208,8 +235,7 @@ class Shop(CardShop):
         """Wait until the refund has been stopped or repeated, and return the advice about it."""
 
         def advice():
-            found = self.client.transactions(TransactionQuery(state="open")).answer()
-            shown = (self.run(f"raytx show {one.transaction}") for one in found)
+            shown = (self.run(f"raytx show {one.transaction}") for one in self.open_orders())
             return next((text for text in shown if "look up step" in text), "")
 
         until(lambda: calls["refund"] > 1 or advice())
@@ -262,6 +288,21 @@ def test_a_repeated_timeout_does_not_repeat_the_refund(shop, flow, answer):
     shop.stopped_refund()
 
 
+def test_reconcile_does_not_call_the_recovery_complete_while_a_refund_is_stopped(shop):
+    shop.sell(pay_then_wait)
+    shop.lose_refund("timeout")
+    assert "if cancelled or refunded" in shop.run("raytx reconcile")
+    shop.run(NOTHING_LOST)
+    advice = shop.stopped_refund()
+    listing = re.search("`(raytx retry --rollbacks-of .*?)`", shop.run("raytx reconcile"))[1]
+    assert shop.open_orders()[0].transaction in shop.run(listing)
+
+    shop.run(re.search("has taken effect: `(.*?)`", advice)[1])
+    until(shop.open_orders, [])
+    assert "the recovery is complete" in shop.run("raytx reconcile")
+    assert calls["refund"] == 1
+
+
 def test_a_repeated_event_does_not_repeat_the_refund(shop):
     shop.sell(pay_then_wait)
     shop.lose_refund("event")
@@ -290,7 +331,7 @@ def test_a_cancel_that_nobody_repeats_stops_the_refund_long_after_the_close(shop
     advice = shop.stopped_refund()
 
     shop.run(re.search("has not: `(.*?)`", advice)[1])
-    shop.wait_until_ended()
+    until(shop.open_orders, [])
     assert calls["refund"] == 2
 
 
@@ -318,7 +359,7 @@ def test_a_step_behind_a_timer_that_outlasts_the_loss_is_refunded(shop, flow):
     shop.restore()
     shop.run(NOTHING_LOST)
     shop.restart(after_hours=2)
-    shop.wait_until_ended()
+    until(shop.open_orders, [])
     assert calls == {"debit": 1, "refund": 1}
 
 
@@ -336,7 +377,7 @@ def test_a_harmless_repeat_is_sent(shop, monkeypatch, operation, kept_hours):
     shop.sell(pay_then_wait, operation)
     shop.lose_refund("timeout")
     shop.run(NOT_SERVED)
-    shop.wait_until_ended()
+    until(shop.open_orders, [])
     assert calls["refund"] == 2
 
 
@@ -350,5 +391,5 @@ def test_a_restored_dump_does_not_repeat_the_refund(postgres_shop, flow):
     shop.client.signal(shipped, False, key="o1").answer(WAIT_S)
     shop.stopped_refund()
 
-    assert shop.release() == {"done": 1}
+    shop.run("raytx retry --rollbacks-of cards --not-served --yes")
     until(lambda: calls["refund"], 2)
