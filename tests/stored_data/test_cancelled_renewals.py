@@ -80,6 +80,8 @@ def raytx(data, *arguments: str) -> str:
 def begin(client, route: str) -> None:
     client.submit("renew", Period(route=route), key="renew/0").outcome(WAIT_S)
     asleep(client, "again/1")
+    # A restore would park its charge, if a backup found that unfinished.
+    until(lambda: found(client, key="renew/0", state="open"), [])
 
 
 def cancel(client):

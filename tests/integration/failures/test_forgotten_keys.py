@@ -18,6 +18,7 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
+from integration.confirmations import confirm_everything
 from polling import WAIT_S, until
 from raytx import (
     Abort,
@@ -393,7 +394,7 @@ def test_only_a_statement_that_names_the_call_counts_as_an_answer(shop, monkeypa
     shop.fail(Sale(failing="perform", has_effect=False))
     shop.pass_hours(7)
     until(shop.parked, [FORGOTTEN])
-    monkeypatch.setattr("raytx.cli.operate.is_confirmed", lambda _: True)
+    confirm_everything(monkeypatch)
     for options in (
         "o1",
         "--key o1",
@@ -489,8 +490,7 @@ def test_an_ask_is_not_repeated_under_a_forgotten_key_either(shop, kind, has_eff
     ],
 )
 def test_only_a_statement_about_the_order_is_an_answer_after_a_move(shop, monkeypatch, command):
-    monkeypatch.setattr("raytx.cli.operate.is_confirmed", lambda _: True)
-    monkeypatch.setattr("raytx.cli.reconcile.is_confirmed", lambda _: True)
+    confirm_everything(monkeypatch)
     shop.fail(Sale(failing="perform"))
     shop.restore(after_hours=7)
     until(shop.parked, ["E_FAILOVER"])

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
+from integration.confirmations import confirm_everything
 from integration.set_ups import SET_UPS, deployed
 from manual import block_with
 from polling import WAIT_S, until
@@ -430,7 +431,7 @@ def test_one_command_releases_the_rollbacks_of_one_service_and_nothing_else(shop
     assert shop.release("--dry-run") == {"dry_run": 2}
     assert shop.release("--flow split --dry-run") == {"dry_run": 1}
     assert shop.release("o3 o4 o5") == {"refused": 3}
-    monkeypatch.setattr("raytx.cli.operate.is_confirmed", lambda _: True)
+    confirm_everything(monkeypatch)
     for command in block_with("--rollbacks-of cards --not-served --dry-run").splitlines():
         shop.run(command)
     until(shop.parked, others)
