@@ -487,6 +487,10 @@ class FlowTraffic:
             wait = FlowWait(event, item, now_ms, now_ms + rng.choice([0, 0, 2_000, 2 * DAY_MS]))
             number = max(stages + rng.choice([0, 0, 0, -1, 1]), 0)
             decision = rng.choice(list(Decision))
+            stage_wait = rng.choice([wait, wait, None])
+            abandoned = rng.choice([[], ["pay"]])
+            # A sleeper's rollbacks are first checked after a second.
+            woken_ms = now_ms + rng.choice([0, 1_000, 1_000])
             choices = {
                 8: Staged(
                     txn,
@@ -494,12 +498,13 @@ class FlowTraffic:
                     now_ms,
                     answers=[],
                     steps=[],
-                    wait=rng.choice([wait, wait, None]),
+                    wait=stage_wait,
                     reversed_rollback=False,
-                    abandoned=rng.choice([[], [], ["pay"]]),
+                    abandoned=abandoned,
+                    has_rollbacks=bool(stage_wait and abandoned),
                 ),
                 7: Woken(
-                    txn, max(number - 1, 0), now_ms, rng.random() < 0.5, rng.choice([None, 0, 1])
+                    txn, max(number - 1, 0), woken_ms, rng.random() < 0.5, rng.choice([None, 0, 1])
                 ),
                 4: Signalled(txn, event, item, rng.choice([b"a", b"b"]), "who", now_ms),
                 0.7: Decided(txn, decision, now_ms, "E_X" * decision, execution=5, commits=["pay"]),

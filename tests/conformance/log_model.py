@@ -68,6 +68,8 @@ class Entry:
     # The event and item that the flow is waiting for, and the pairs whose last wait timed out.
     asleep: tuple[str, str] | None = None
     closed: set[tuple[str, str]] = field(default_factory=set)
+    # When a sleeper is next due: for a check of its rollbacks, or else at the end of its wait.
+    due_ms: int = 0
 
     @property
     def wake_ms(self) -> int | None:
@@ -75,7 +77,7 @@ class Entry:
             return None
         if self.decided:
             return 0
-        return 1 if self.asleep in self.events else self.stages[-1].wait.until_ms
+        return 1 if self.asleep in self.events else self.due_ms
 
     @property
     def in_memory(self) -> bool:
@@ -338,12 +340,20 @@ class LogModel:
         if record.wait:
             entry.asleep = record.wait.event, record.wait.item
             entry.closed.discard(entry.asleep)
+            entry.due_ms = record.wait.until_ms
+            if record.has_rollbacks:
+                entry.due_ms = min(entry.due_ms, self.now_ms + 1_000)
         return AppendResult(AppendStatus.STORED)
 
     def _woken(self, entry: Entry, record: Woken) -> AppendResult:
         if entry.ended:
             return AppendResult(AppendStatus.REFUSED, entry.decided)
         if entry.asleep and record.stage == len(entry.stages) - 1 and entry.wake_ms <= record.at_ms:
+            wait = entry.stages[-1].wait
+            if entry.wake_ms == entry.due_ms and record.at_ms < wait.until_ms:
+                pause_ms = min(max((record.at_ms - wait.since_ms) // 10, 5_000), 300_000)
+                entry.due_ms = min(record.at_ms + pause_ms, wait.until_ms)
+                return AppendResult(AppendStatus.ASLEEP, stored=self._bound(record.transaction))
             entry.wakes.append(
                 replace(record, by_event=entry.asleep in entry.events, known_events=None)
             )

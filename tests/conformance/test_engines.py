@@ -174,6 +174,7 @@ def log_calls(groups) -> dict[str, list[tuple]]:
         "possible_parents": [([],), (ids,)],
         "summaries": [([],), (ids,)],
         "with_open_parent": [([],), (ids,)],
+        "with_forgotten_keys": [*zip(STEPS)],
         "bound_to": [(keys,)],
         "begun": [([],), (ids,)],
         **{name: [*zip(ids)] for name in ("all_acts", "attempts", "newest")},
