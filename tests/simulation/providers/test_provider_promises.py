@@ -33,7 +33,7 @@ BUGS = {
     "a simulated transient failure": (
         invoices,
         patch.object(parking, "_since_replacement_ms", lambda *_: 0),
-        5,
+        101_847,
     ),
     "not at rest": (invoices, patch.object(calls, "on_stale_saga_step", never_replace), 0),
     "booked with another request": (purchases, _ALWAYS_CERTAIN, 10),
