@@ -195,13 +195,16 @@ def test_an_older_program_refuses_migrated_tables(stores, monkeypatch) -> None:
 
 
 @pytest.mark.parametrize(
-    "older", [1, SCHEMA_VERSION - 1], ids=["lacks tables", "the previous release"]
+    "older",
+    [1, 14, SCHEMA_VERSION - 1],
+    ids=["lacks tables", "lacks the newest table", "the previous release"],
 )
 def test_the_end_of_a_run_fences_its_owners_and_migrates_nothing(stores, older) -> None:
     if older > 1:
         stores.owners = stores.open(Log), stores.open(Service)
-        stores.rows(_DROP_NEWEST)
         stores.rows(f"UPDATE deployment SET schema = {older}")
+    if older == 14:
+        stores.rows(_DROP_NEWEST)
     stores.place.end_run(["stock"])
     for owner in stores.owners:
         with pytest.raises(SupersededError):
