@@ -63,11 +63,19 @@ class _FailingBooks(ProviderBooks):
         self.state = deepcopy(earlier.state)
         self._outage = outage
         self._refusals = 0
-        self._earlier = earlier
+        # The keys of `state` before the first request that a `MockTransport` has handled.
+        self._first_keys: set[Any] | None = None
 
     @property
     def has_changed(self) -> bool:
-        return self.received > 0 or self.state.keys() != self._earlier.state.keys()
+        has_new_keys = self._first_keys is not None and self.state.keys() != self._first_keys
+        return self.received > 0 or has_new_keys
+
+    def admit_request(self, refusal: type[Exception]) -> None:
+        if self.has_changed:
+            self.refuse(refusal)
+        if self._first_keys is None:
+            self._first_keys = set(self.state)
 
     def refuse(self, refusal: type[Exception]) -> None:
         if self._refusals < REFUSALS_MAX:
@@ -162,8 +170,7 @@ def _refusing_transports(books: _FailingBooks) -> Iterator[None]:
 
     def refusing(handle: Callable[..., Any], refusal: type[Exception]) -> Callable[..., Any]:
         def handle_or_refuse(transport: Any, request: Any) -> Any:
-            if books.has_changed:
-                books.refuse(refusal)
+            books.admit_request(refusal)
             return handle(transport, request)
 
         return handle_or_refuse

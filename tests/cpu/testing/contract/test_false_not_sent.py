@@ -174,6 +174,8 @@ def over_http(paths, *, is_plain, is_in_state):
         name = "vouchers"
 
         async def perform_debit(self, call: Call, stay: Stay) -> None:
+            # The check itself may add what earlier steps have stored. That is no request.
+            provider_books().state["earlier"] = True
             async with httpx2.AsyncClient(**options) as http:
                 for path in paths:
                     with not_sent_after(UNCONNECTED):
