@@ -58,7 +58,7 @@ MISTAKES = {
 def report_of(folder, workers):
     """Return the report without its times, and the processes that have checked the invariant."""
     options = "--only", "contract,sweep", "--strict", "--json", "--workers", str(workers)
-    ran = run_command("test", *options, cwd=folder)
+    ran = run_command("test", *options, "--now", "2027-03-01", cwd=folder)
     assert ran.stdout, ran.stderr
     report = json.loads(ran.stdout)
     del report["elapsed_s"]

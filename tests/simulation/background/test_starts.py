@@ -14,7 +14,7 @@ from simulation.starting_apps import ADA, app_of
 @pytest.mark.slow
 def test_random_schedules_keep_every_guarantee() -> None:
     run_clean(Simulator(Workload(club.app, "enrolment")), range(5))
-    run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(1))
+    run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(2))
 
 
 @pytest.mark.slow
