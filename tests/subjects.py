@@ -177,6 +177,7 @@ TESTS = {
 ALWAYS_IN_GATE = (
     "integration/examples/test_readme.py::test_the_driver",
     "integration/failures/test_kills.py",
+    "integration/failures/test_timed_faults.py",
     "integration/starting/test_web_workers.py",
     "simulation/databases/test_direct",
     "simulation/providers/test_call_priorities.py",

@@ -136,6 +136,13 @@ class DatabaseActor(ParticipantActor):
             return False
         return not isinstance(self._database, WorkerPool) or await self._database.refresh()
 
+    def _note_faults(self) -> None:
+        if self._state == "serving" and isinstance(self._database, WorkerPool):
+            self._spawn(self._tell_workers(self._database))
+
+    async def _tell_workers(self, workers: WorkerPool) -> None:
+        await workers.refresh()
+
     async def _stand_by(self, data: str, run: str) -> None:
         if is_replica(run):
             from raytx.actors.runtime.databases.lanes import lane, threads  # noqa: F401, PLC0415 - now, instead of while callers wait
@@ -200,9 +207,7 @@ class DatabaseActor(ParticipantActor):
         return suspects
 
     def _open_pool(self, names: list[str], owner: PoolOwner) -> WorkerPool:
-        transport = self._settings.transport
-        refused = self._endpoint.refused
-        make_port = self._process.port_maker(self._deployment, transport, refused)
+        make_port = self._port_maker()
         ports = {name: make_port(name, "work") for name in names}
         stretched = self._process.stretched
         return WorkerPool(

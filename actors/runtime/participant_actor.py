@@ -34,7 +34,7 @@ from raytx.definitions.settings import FaultSettings
 from raytx.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.rpc.bundling import LONG_POLL_S, BundlingServer
 from raytx.rpc.shortcuts import Receive
-from raytx.rpc.transport import MakePort, RemoteOwners, service_actor
+from raytx.rpc.transport import RemoteOwners, service_actor
 from raytx.runtime.actor import Actor
 from raytx.storage.engines import place_at
 from raytx.storage.tables import STATE_MIGRATIONS
@@ -87,7 +87,7 @@ class ParticipantActor(Actor):
         name = service_actor(spec.name)
         process = process or ServiceProcess()
         methods = {"exchange": self.exchange, "query": self.query, "erase": self.erase}
-        super().__init__(name, spec.deployment, spec.settings, methods, process)
+        super().__init__(name, spec, methods, process)
         self._monotonic_s = process.monotonic_s
         self._spec = spec
         self._owner = owner or RemoteOwners(self._port_maker())
@@ -178,13 +178,13 @@ class ParticipantActor(Actor):
             return b""
         if payload and not await self._switch_faults(FaultSettings.unpack(payload)):
             return b""
-        return self._faults.settings.pack()
+        return self._faults.lasting.pack()
 
     async def status(self) -> bytes:
         """Return the service's `ActorStatus`, even if it is not serving."""
         own = status_fields(is_migrating=self._is_migrating, warnings=list(self._process.warnings))
         if self._faults is not None:
-            own |= status_fields(faults=self._faults.settings.active)
+            own |= status_fields(faults=self._faults.lasting.active)
         if self._state != "serving":
             return self._status(self._spec.name, epoch=0, restarts=0, **own)
         tables = self._store.tables
@@ -303,6 +303,11 @@ class ParticipantActor(Actor):
         log_event("faults_switched", level="WARNING", service=self._spec.name, faults=faults.active)
         return True
 
+    def _follow_timed_faults(self) -> None:
+        assert self._faults is not None
+        self._faults.switch(self._faults.lasting)
+        self._note_faults()
+
     def _note_faults(self) -> None:
         """React to faults that have just been switched."""
 
@@ -320,13 +325,11 @@ class ParticipantActor(Actor):
             self._store.tables.epoch,
             self._simulate_kill,
             stuck_after_ms=self._settings.stuck_after_ms if self._has_handler_threads else 0,
+            timed=self._timed_faults,
         )
+        if self._timed_faults is not None:
+            self._timed_faults.changed = self._follow_timed_faults
         return self._faults.bound
-
-    def _port_maker(self) -> MakePort:
-        transport = self._settings.transport
-        refused = self._endpoint.refused
-        return self._process.port_maker(self._spec.deployment, transport, refused)
 
     async def _migrate_state(self) -> None:
         stored = self._store.tables.meta(STATE_MIGRATIONS)

@@ -44,7 +44,7 @@ class DatabaseWorker(Actor):
         service = spec.service
         process = process or ServiceProcess()
         methods = {"work": self.work}
-        super().__init__(spec.name, service.deployment, service.settings, methods, process)
+        super().__init__(spec.name, service, methods, process)
         self._spec = service
         self._role = spec.name.removeprefix("service-")
         self._since_ms = process.wall_ms()
@@ -122,7 +122,9 @@ class DatabaseWorker(Actor):
             faults = FaultSettings.unpack(ping.faults)
             opening = ping.generation.attempt
             stuck_after_ms = self._settings.stuck_after_ms
-            self._faults = FaultyService(operations, faults, opening, stuck_after_ms=stuck_after_ms)
+            self._faults = FaultyService(
+                operations, faults, opening, stuck_after_ms=stuck_after_ms, timed=self._timed_faults
+            )
             operations = self._faults.bound
         database = process.open_database(
             self._service, ping.store, operations, self._watchdog, self._failed

@@ -80,6 +80,12 @@ class SocketTransport:
         for connection in self._connections.values():
             connection.end()
 
+    def renewed(self) -> SocketTransport:
+        return SocketTransport(self._fallback, self.refused)
+
+    def progress(self) -> object:
+        return [connection.progress() for connection in self._connections.values()]
+
     def reconnect(self) -> None:
         """Look up every address again, because actors of an earlier run may still be answering."""
         for connection in self._connections.values():
@@ -143,6 +149,9 @@ class _ActorConnection:
         if time.monotonic() < self._fallback_until_s:
             return None
         return await self._connecting.result()
+
+    def progress(self) -> object:
+        return self._session.progress() if self._session is not None else None
 
     def end(self) -> None:
         self._connecting.cancel()

@@ -14,7 +14,7 @@ from ray.exceptions import RayError
 from raytx.definitions.settings import Transport
 from raytx.errors import unreachable_error
 from raytx.rpc.connection import SocketTransport
-from raytx.rpc.transport import CALL_S_MAX, LOG_ACTOR, ActorPort, MakePort, SharedCall
+from raytx.rpc.transport import CALL_S_MAX, LOG_ACTOR, ActorConnections, ActorPort, SharedCall
 from raytx.wire.runs import of_start
 
 
@@ -60,9 +60,18 @@ class RayPort:
 class RayTransport:
     def __init__(self, namespace: str) -> None:
         self._namespace = namespace
+        self._ports: dict[tuple[str, str], RayPort] = {}
 
     def __call__(self, actor: str, method: str) -> RayPort:
-        return RayPort(self._namespace, actor, method)
+        if (actor, method) not in self._ports:
+            self._ports[actor, method] = RayPort(self._namespace, actor, method)
+        return self._ports[actor, method]
+
+    def renewed(self) -> RayTransport:
+        return self
+
+    def progress(self) -> None:
+        """Report nothing: Ray looks after its own connections."""
 
     def close(self) -> None:
         """Do nothing: these ports keep no connection."""
@@ -90,6 +99,6 @@ def namespace_of(actor: str, namespace: str) -> str:
 
 def port_maker(
     namespace: str, transport: Transport, refused: Counter[str] | None = None
-) -> MakePort:
+) -> ActorConnections:
     through_ray = RayTransport(namespace)
     return SocketTransport(through_ray, refused) if transport is Transport.DIRECT else through_ray

@@ -83,6 +83,16 @@ class MakePort(Protocol):
         """Close all connections; the outcome of calls in flight stays unknown."""
 
 
+class ActorConnections(MakePort, Protocol):
+    """The ports of a transport between actors, whose connections can be replaced."""
+
+    def renewed(self) -> ActorConnections:
+        """Return ports that share no connection with these, or these if they keep none."""
+
+    def progress(self) -> object:
+        """Return a value that changes while a long message is arriving or leaving."""
+
+
 class SharedCall[T]:
     """Shares one call among all concurrent callers. No caller can cancel the shared call."""
 

@@ -10,7 +10,8 @@ import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
-from typing import Any, NoReturn
+from pathlib import Path
+from typing import Any, NoReturn, Protocol
 
 import msgspec
 
@@ -23,8 +24,11 @@ from raytx.patience import stretched
 from raytx.rpc.bundling import LONG_POLL_S
 from raytx.rpc.server import Endpoint
 from raytx.rpc.shortcuts import Shortcut
-from raytx.rpc.transport import MakePort
+from raytx.rpc.silent_connections import WatchedConnections
+from raytx.rpc.transport import ActorConnections, MakePort
+from raytx.runtime.faulty_network import FaultyNetwork
 from raytx.runtime.own_deployment import become_actor_of
+from raytx.runtime.timed_faults import TimedFaults
 from raytx.storage.engines import place_at
 from raytx.storage.migrations.formats import is_outdated
 from raytx.storage.writer_thread import Writer
@@ -36,6 +40,7 @@ from raytx.telemetry.traffic_log import TrafficLog, open_traffic_log
 from raytx.telemetry.watchdog import Watchdog
 from raytx.wire.runs import is_reload, is_replica, is_upgrade, of_start
 from raytx.wire.statuses import ActorRefusal, status_fields
+from raytx.wire.timed_faults import FaultOrder
 
 # How often an actor whose store is on a database server confirms that it still owns the store.
 CONFIRM_EVERY_S = 2.0
@@ -53,12 +58,32 @@ class ActorEnded(BaseException):
     """Unwinds the stack of an actor at the point where its process would have exited."""
 
 
+class ActorSpec(Protocol):
+    """The constructor arguments that all actors have."""
+
+    @property
+    def data_dir(self) -> str: ...
+
+    @property
+    def deployment(self) -> str:
+        """The Ray namespace."""
+
+    @property
+    def run(self) -> str: ...
+
+    @property
+    def settings(self) -> bytes:
+        """The result of `Settings.pack`."""
+
+
 class Process:
     """The process that an actor runs in. Simulations supply one with a fake clock and disk."""
 
     # Python's default suits small programs, and would trigger hundreds of collections per second.
     # None keeps that default.
     new_objects_max: int | None = 100_000
+    # Whether the actor has this process to itself, and therefore reaches others over a network.
+    is_own = True
 
     def __init__(self) -> None:
         self.monotonic_s: Callable[[], float] = time.monotonic
@@ -99,7 +124,13 @@ class Process:
             return False
         return self.current_run(data, run) == run
 
-    def port_maker(self, deployment: str, transport: Transport, refused: Counter[str]) -> MakePort:
+    def folder_for_faults(self, data: str, run: str) -> Path | None:
+        """Return where the actors of this machine keep the timed faults of a rehearsal."""
+        return place_at(data).path / "marks" / ".faults" / of_start(run)
+
+    def port_maker(
+        self, deployment: str, transport: Transport, refused: Counter[str]
+    ) -> ActorConnections:
         from raytx.rpc.ray_calls import port_maker  # noqa: PLC0415 - ray is slow to import, and readers of databases do not need it
 
         return port_maker(deployment, transport, refused)
@@ -145,23 +176,21 @@ class Actor:
 
     The actor's state is "recovering" at first. The state then becomes "serving", or "refused" if
     the actor cannot use its data. During a reload, the new actors are in "standby" until the
-    handover. `deployment` is the Ray namespace. `settings` comes from
-    `Settings.pack`. `methods` lists the methods that other processes may call over a socket.
+    handover. `methods` lists the methods that other processes may call over a socket.
     """
 
     def __init__(
         self,
         name: str,
-        deployment: str,
-        settings: bytes,
+        spec: ActorSpec,
         methods: Mapping[str, Callable[[Any], Awaitable[bytes]]],
         process: Process | None = None,
     ) -> None:
         self._process = process or Process()
         self._name = name
-        self._deployment = deployment
-        become_actor_of(deployment)
-        self._settings = unpack_settings(settings)
+        self._deployment = spec.deployment
+        become_actor_of(spec.deployment)
+        self._settings = unpack_settings(spec.settings)
         self._state = "recovering"
         self._detail = ""
         self._serving_since_s: float | None = None
@@ -169,9 +198,33 @@ class Actor:
         # This event is set once the actor is serving, or has refused to serve.
         self._opened = asyncio.Event()
         self._record_changed = asyncio.Event()
-        self._endpoint = Endpoint(methods)
+        self._endpoint = Endpoint({**methods, "ping": self.ping})
         self._watchdog = self._process.make_watchdog(self._settings.stuck_after_ms)
         self._tasks: set[asyncio.Task[None]] = set()
+        # Only a rehearsal has these two.
+        self._timed_faults: TimedFaults | None = None
+        self._network: FaultyNetwork | None = None
+        if self._settings.is_rehearsal and (
+            folder := self._process.folder_for_faults(spec.data_dir, spec.run)
+        ):
+            self._timed_faults = TimedFaults(name, folder, self._process.wall_ms)
+            self._network = FaultyNetwork(self._timed_faults)
+
+    async def ping(self, _payload: bytes = b"") -> bytes:
+        """Answer at once, in any state."""
+        return b""
+
+    async def take_fault(self, payload: bytes) -> bytes:
+        """Obey a `FaultOrder`. The answer is empty outside a rehearsal."""
+        if self._timed_faults is None:
+            return b""
+        self._timed_faults.obey(msgspec.msgpack.decode(payload, type=FaultOrder))
+        return b"taken"
+
+    async def report_faults(self, fault_id: bytes) -> bytes:
+        """Return a list with the `FaultReport` of one fault, or for b"" of those that are on."""
+        faults = self._timed_faults
+        return msgspec.msgpack.encode(faults.reports(fault_id.decode()) if faults else [])
 
     async def endpoint(self, host: str) -> bytes:
         """Return the msgpack-encoded `Address` at which processes on a host can connect."""
@@ -185,6 +238,21 @@ class Actor:
         """Tell an actor that stands by to read the record now."""
         self._record_changed.set()
         return b""
+
+    def _port_maker(self, namespace: str = "") -> MakePort:
+        """Return ports to the actors of this run, or of the run with the given namespace."""
+        connections = self._process.port_maker(
+            namespace or self._deployment, self._settings.transport, self._endpoint.refused
+        )
+        if self._network is not None:
+            return WatchedConnections(self._network.connections(connections))
+        return WatchedConnections(connections) if self._process.is_own else connections
+
+    def _shortcut_to(self, actor: str) -> Shortcut | None:
+        shortcut = self._process.shortcut_to(actor)
+        if shortcut is None or self._network is None:
+            return shortcut
+        return self._network.shortcut(actor, shortcut)
 
     async def _stand_by(self, data: str, run: str) -> None:
         """Wait until the record names this actor's run, which a replaced run waits for in vain."""
@@ -224,6 +292,8 @@ class Actor:
             figures=self._metrics(),
             cpu=cpu_reading(),
         )
+        if self._timed_faults is not None:
+            common |= status_fields(timed_faults=self._timed_faults.reports())
         refusal = status_fields(refusal=self._refusal) if self._refusal else {}
         return msgspec.msgpack.encode(common | refusal | own)
 
@@ -236,6 +306,8 @@ class Actor:
 
     def _start_serving(self) -> None:
         self._process.start_serving()
+        if self._timed_faults is not None:
+            self._timed_faults.read_files()
         self._state = "serving"
         self._detail = ""
         self._serving_since_s = self._process.monotonic_s()

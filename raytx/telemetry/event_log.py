@@ -134,6 +134,7 @@ EVENTS: Final = {
         "no_quarantine": "a service cannot create a file that it needs to quarantine steps that "
         "crash it",
         "service_lost": "a call to a service failed",
+        "reconnected": "a silent connection to an actor was replaced",
         "in_doubt": "prepared steps have no decision, as another step fails or a shard is late",
         "owner_unreachable": "a service cannot reach a shard to ask for a decision",
         "superseded": "a process exits because another has taken over",
@@ -145,6 +146,8 @@ EVENTS: Final = {
         "call_hangs": "the thread of an external call has outlasted `call_ms_max`",
         "thread_outlives_step": "the thread of a prepare may outlast its step's last rollback",
         "faults_switched": "a program has switched a service's simulated faults",
+        "fault_began": "a rehearsed fault with an end time has begun",
+        "fault_ended": "such a fault has ended",
         "reload_failed": "the new code was refused or failed to start",
         "dashboard_failed": "Ray's dashboard did not start; nothing else depends on it",
         "purge_failed": "old rows could not be deleted",

@@ -13,6 +13,7 @@ import msgspec
 
 from raytx.wire.log_messages import ScheduleState, Undone
 from raytx.wire.messages import Wire
+from raytx.wire.timed_faults import FaultReport
 
 SentStatus = dict[str, Any]
 
@@ -194,6 +195,8 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     figures: dict[str, Any] | None = None
     cpu: CpuReading | None = None
     refusal: ActorRefusal = ActorRefusal()
+    # In a rehearsal, the timed faults of all actors that are on.
+    timed_faults: list[FaultReport] = []
 
     # What the store of the log or of a service is waiting for; None for an actor without a store.
     waiting_for: str | None = None

@@ -95,7 +95,7 @@ class Shop:
         """
         end_s = time.monotonic() + WAIT_S
         while True:
-            report = audit(self.deployment.data_dir, self.deployment.app).to_json()
+            report = audit(self.deployment.place.data, self.deployment.app).to_json()
             assert report["ok"], report
             if report["open"] == 0:
                 return report

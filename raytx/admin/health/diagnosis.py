@@ -17,6 +17,7 @@ RULES = (
     deployment_rules.refused,
     deployment_rules.full_disk,
     service_rules.simulated_faults,
+    service_rules.timed_faults,
     order_rules.jumps,
     service_rules.breakers,
     service_rules.rate_limits,

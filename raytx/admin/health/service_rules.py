@@ -1,7 +1,7 @@
 """The health rules for services: their outages, limits, databases and locks."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from raytx.admin.health.advice import Advice, problem, warning
 from raytx.admin.health.failing_steps import failing_in
@@ -25,22 +25,46 @@ from raytx.telemetry.metrics import total
 from raytx.values.shell_words import shell_word
 from raytx.wire.statuses import BreakerReport
 from raytx.wire.step_names import OWN_SERVICE
+from raytx.wire.timed_faults import FaultKind
 
 LOCK_WAIT_MS_MAX = 10_000
 # A shorter wait for a rate limit is the ordinary smoothing of a burst.
 PERMIT_WAIT_MS_MAX = 5_000
 _REFERENCE = "see docs/reference/hazards.md"
+_FAULT_TEXTS = {
+    FaultKind.PARTITION: "is cut off from the other actors by a simulated partition",
+    FaultKind.LOST_REPLIES: "is behind a simulated partition that loses only replies",
+    FaultKind.FREEZE: "is frozen by a simulated fault",
+}
 
 
 def simulated_faults(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
         if actor.faults:
-            values = ", ".join(f"{name}={value:g}" for name, value in actor.faults.items())
             yield warning(
-                f"{actor.role} simulates faults: {values}",
+                f"{actor.role} simulates faults: {_settings_text(actor.faults)}",
                 f"client.set_faults({actor.role!r}, None) switches them off, and so does a start "
                 "without the setting `faults`",
             )
+
+
+def timed_faults(observed: Observed) -> Iterator[Advice]:
+    # Every actor reports every fault, so that a frozen actor's fault is named too.
+    reports = {one.fault.id: one for actor in observed.actors for one in actor.timed_faults}
+    for report in reports.values():
+        fault = report.fault
+        if fault.kind is FaultKind.KILL:
+            continue
+        name = fault.actor.removeprefix("service-")
+        what = _FAULT_TEXTS.get(fault.kind) or f"simulates faults: {_settings_text(fault.values)}"
+        advice = f"this rehearsed fault ends by itself in {format_duration(report.left_ms)}"
+        if fault.kind.loses_messages:
+            advice += f"; client.heal({name!r}) ends it now"
+        yield warning(f"{name} {what}", advice)
+
+
+def _settings_text(values: Mapping[str, float]) -> str:
+    return ", ".join(f"{name}={value:g}" for name, value in values.items())
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:

@@ -42,7 +42,7 @@ from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.rpc.service_pools import POOLS, ServicePools
 from raytx.rpc.shortcuts import Receive, Shortcut
-from raytx.rpc.transport import MakePort
+from raytx.rpc.transport import ActorConnections
 from raytx.runtime.actor import Actor
 from raytx.storage.engines import place_at
 from raytx.storage.sqlite.tables import SqliteTables
@@ -69,7 +69,7 @@ class Surroundings(Protocol):
     loop: SharedLoop
     calls: dict[str, AppLoopThread]
     events: ActorEvents
-    ports: MakePort
+    ports: ActorConnections
     trials: CrashTrials | None
 
     def current(self, name: str) -> Incarnation:
@@ -84,6 +84,8 @@ class Surroundings(Protocol):
 
 class Incarnation(LogProcess, ServiceProcess, Lifetime):
     """Runs one actor until `end` or `halt`, and keeps track of what the actor has opened."""
+
+    is_own = False
 
     def __init__(self, name: str, around: Surroundings) -> None:
         Lifetime.__init__(self)
@@ -112,7 +114,9 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         # A handler's own context does not name the event sink.
         self.context.copy().run(super().warn, service, event, text)
 
-    def port_maker(self, _deployment: str, _transport: Transport, _: Counter[str]) -> MakePort:
+    def port_maker(
+        self, _deployment: str, _transport: Transport, _: Counter[str]
+    ) -> ActorConnections:
         return self._around.ports
 
     def shortcut_to(self, actor: str) -> Shortcut:

@@ -14,7 +14,7 @@ import msgspec
 from raytx.application.app import App
 from raytx.definitions.settings import FaultSettings, LogLevel, Transport, make_settings
 from raytx.errors import IndefiniteError, unreachable_error
-from raytx.rpc.transport import CALL_S_MAX, ActorPort, MakePort
+from raytx.rpc.transport import CALL_S_MAX, ActorConnections, ActorPort
 from raytx.runtime.actor import Process
 from raytx.storage.writer_thread import Job, Writer
 from raytx.telemetry.watchdog import Watchdog
@@ -73,6 +73,7 @@ class SimulatedProcess(Layered, Process):
     """
 
     actor: Any = None
+    is_own = False
 
     def __init__(self, cluster: World, role: str, number: int) -> None:
         self.cluster = cluster
@@ -237,8 +238,11 @@ class SimulatedProcess(Layered, Process):
 
     def port_maker(
         self, _deployment: str, _transport: Transport, _refused: Counter[str]
-    ) -> MakePort:
+    ) -> ActorConnections:
         return Ports(self)
+
+    def folder_for_faults(self, _data: str, _run: str) -> None:
+        """Keep no timed faults, because the simulator has a faulty network of its own."""
 
     def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
         """Leave the logging of this process as it is."""
@@ -309,12 +313,18 @@ class SimulatedWriter(Writer):
 
 
 class Ports(NamedTuple):
-    """The simulated `MakePort`."""
+    """The simulated `ActorConnections`."""
 
     process: SimulatedProcess
 
     def __call__(self, actor: str, method: str) -> ActorPort:
         return _Port(partial(self.process.call, actor.removeprefix("service-"), method))
+
+    def renewed(self) -> Ports:
+        return self
+
+    def progress(self) -> None:
+        """Report nothing: a message arrives whole."""
 
     def close(self) -> None:
         """Do nothing: these ports keep no connection."""
