@@ -9,7 +9,7 @@ from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.turns import Hurrying
 from raytx.orchestrator.core.core_call import CoreCall
 from raytx.orchestrator.core.load.pacing import Pacer
-from raytx.orchestrator.core.policy import after_decision, bugs, deadlines
+from raytx.orchestrator.core.policy import after_decision, bugs, deadlines, outages
 from raytx.orchestrator.core.state import views
 from raytx.orchestrator.core.state.not_yet import (
     note_permit,
@@ -46,6 +46,10 @@ class Attempts:
 
     def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         progress.note_transient(is_rejected=reply.is_set_aside)
+        if outages.ends_with_outage(reply):
+            txn.trouble.note_outage(progress.step.name, progress.kind, progress.attempt)
+            service = progress.step.service
+            self._delivery.outage_ends.note_failure(txn, service, reply.retry_after_ms)
         if reply.status is Status.NOT_SERVING:
             self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return

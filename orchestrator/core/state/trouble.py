@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.wire.messages import Kind
 from raytx.wire.reasons import KEY_WAITS
 from raytx.wire.records import Parked, StoredTransaction
 from raytx.wire.replacements import plain_name
@@ -27,6 +28,8 @@ class Fault(msgspec.Struct, eq=False):
     kept_stages: int = 0
     # The plain name of the step that has caused the latest parking, unless that was an outage.
     broken_step: str = ""
+    # The service whose outage has caused the latest parking, or "".
+    awaited: str = ""
 
 
 class Trouble(msgspec.Struct, eq=False):
@@ -53,6 +56,10 @@ class Trouble(msgspec.Struct, eq=False):
     replies: int = 0
     # For each step whose rollback waits for another one or for an operator, the log's record.
     rollback_waits: dict[str, Parked] | None = None
+    # From when the end of an outage may bring its retries forward; 0 if it has met no outage.
+    early_from_ms: int = 0
+    # By step, the latest attempt that an outage has made fail.
+    outage_attempts: dict[str, tuple[Kind, int]] | None = None
 
     def count_reply(self) -> int:
         self.replies += 1
@@ -64,6 +71,17 @@ class Trouble(msgspec.Struct, eq=False):
 
     def clear_fault(self) -> None:
         self.fault = None
+
+    def note_outage(self, step: str, kind: Kind, attempt: int) -> None:
+        if self.outage_attempts is None:
+            self.outage_attempts = {}
+        self.outage_attempts[step] = kind, attempt
+
+    def has_met_outage(self, step: str, kind: Kind, attempt: int) -> bool:
+        return (self.outage_attempts or {}).get(step) == (kind, attempt)
+
+    def forbid_early_retry(self, until_ms: int) -> None:
+        self.early_from_ms = max(self.early_from_ms, until_ms, 1)
 
     def note_stop(self, rule: str) -> None:
         self.stopped_by = rule

@@ -28,7 +28,10 @@ from raytx.storage.place import DeployedRelease, DeploymentRecord, Loss
 from raytx.storage.processes import this_process
 from raytx.wire.log_messages import Pause, Pin
 from raytx.wire.records import Parked
+from raytx.wire.timed_faults import FaultKind, FaultReport, TimedFault
 from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WELL, actor, shard
+
+PARTITION = TimedFault("1", "service-payment", FaultKind.PARTITION)
 
 HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}
 HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome": ""}
@@ -339,6 +342,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "warn",
             "payment simulates faults: decline=0.5",
             "client.set_faults('payment', None)",
+        ),
+        (
+            {"actors": [actor("log", timed_faults=[FaultReport(PARTITION, 9_000, 1)])]},
+            "warn",
+            "payment is cut off from the other actors",
+            "client.heal('payment')",
         ),
     ],
 )
