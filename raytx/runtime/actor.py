@@ -31,6 +31,7 @@ from raytx.runtime.own_deployment import become_actor_of
 from raytx.runtime.timed_faults import TimedFaults
 from raytx.storage.engines import place_at
 from raytx.storage.migrations.formats import is_outdated
+from raytx.storage.system import this_host
 from raytx.storage.writer_thread import Writer
 from raytx.telemetry.cpu_time import cpu_reading
 from raytx.telemetry.event_log import configure_logging, log_event
@@ -213,6 +214,10 @@ class Actor:
     async def ping(self, _payload: bytes = b"") -> bytes:
         """Answer at once, in any state."""
         return b""
+
+    async def pulse(self) -> str:
+        """Show the supervisor that this process runs, and name its host. Any thread may call it."""
+        return this_host()
 
     async def take_fault(self, payload: bytes) -> bytes:
         """Obey a `FaultOrder`. The answer is empty outside a rehearsal."""

@@ -99,6 +99,7 @@ EVENTS: Final = {
         "client_failed": "a client failed internally; its callers get `E_UNREACHABLE`",
         "actor_moved": "an actor moved to a node that can reach the database",
         "actor_replaced": "raytx replaced an actor that Ray did not restart",
+        "actor_frozen": "an actor's process was silent for `stuck_after_ms`, and is replaced",
         "repair_failed": "raytx could not replace such an actor, and keeps trying",
         "late_rollback_failed": "the repeat of a finished rollback has been given up",
         "head_lost": "Ray's own processes or sockets are gone, so the deployment restarts",

@@ -46,6 +46,8 @@ from raytx.wire.statuses import ActorStatus, SentStatus, read_status, status_fie
 _POLL_S = 0.05
 # Calls to `exchange` block inside the actor, so it must allow many concurrent calls.
 _CONCURRENCY = 10_000
+# Calls in this group run in a thread of their own, even while the actor's event loop is busy.
+PULSE_GROUP = "pulse"
 # The fraction of a node's resource that an actor requests. The resource only selects the node, and
 # is not meant as a limit.
 _RESOURCE_SHARE = 0.001
@@ -341,7 +343,7 @@ class Launcher:
 @cache
 def _remote_class(actor_class: type) -> Any:
     """Wrap a class only once, because Ray disassembles and exports every new wrapper."""
-    return ray.remote(actor_class)
+    return ray.remote(concurrency_groups={PULSE_GROUP: 1})(actor_class)
 
 
 def _refusal(name: str, status: ActorStatus) -> DefiniteError:

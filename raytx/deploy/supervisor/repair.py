@@ -2,20 +2,28 @@
 
 Ray restarts an actor whose process dies. After a plain `ray.kill`, it only frees the actor's name.
 The replacement gets that name, and peers look the name up again whenever a call fails.
+A frozen actor is killed, and then replaced in the same way.
 """
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Any, Final
 
 import ray
+from ray.exceptions import GetTimeoutError, RayError
 
-from raytx.deploy.processes.ray_head import first_line, has_actor, kill_actors
+from raytx.deploy.processes.ray_head import find_actor, first_line, has_actor, kill_actors
 from raytx.deploy.record import KILL_S_MAX, actor_names
-from raytx.deploy.supervisor.launcher import Launcher
+from raytx.deploy.supervisor.frozen_actors import FrozenActors
+from raytx.deploy.supervisor.launcher import PULSE_GROUP, Launcher
+from raytx.errors import IndefiniteError
+from raytx.patience import slowdown
+from raytx.rpc.ray_calls import namespace_of
 from raytx.rpc.transport import LOG_ACTOR
 from raytx.telemetry.event_log import log_event
+from raytx.telemetry.watchdog import CHECKS
 
 # The interval between looks at the actors. Polling is needed because Ray provides no event.
 LOOK_S: Final = 0.5
@@ -37,6 +45,14 @@ class ActorRepair:
         # Held while an actor is replaced, so that none appears after its run has been given up.
         self._replacing = threading.Lock()
         self._is_closed = threading.Event()
+        self._stuck_after_ms = launcher.settings.stuck_after_ms
+        self._pulse_every_s = max(self._stuck_after_ms / 1_000 / CHECKS, LOOK_S)
+        self._frozen = FrozenActors[tuple[str, str]](
+            self._stuck_after_ms / 1_000, self._pulse_every_s
+        )
+        # Each actor's latest request for a pulse, by namespace and name.
+        self._pulses: dict[tuple[str, str], Any] = {}
+        self._pulsed_s = time.monotonic()
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="raytx-repair", daemon=True).start()
@@ -80,6 +96,39 @@ class ActorRepair:
         for launcher, name in self._watched():
             if not has_actor(launcher.record.namespace, name):
                 self._replace(launcher, name)
+        if (passed_s := time.monotonic() - self._pulsed_s) >= self._pulse_every_s:
+            self._pulsed_s += passed_s
+            for namespace, name in self._frozen.look(self._take_pulses(), passed_s, slowdown()):
+                self._kill_frozen(namespace, name)
+
+    def _take_pulses(self) -> dict[tuple[str, str], str | None]:
+        """Collect the answers since the last time, and ask again all actors but the silent ones."""
+        asked = self._pulses
+        self._pulses = {}
+        found: dict[tuple[str, str], str | None] = {}
+        for launcher, name in self._watched():
+            key = namespace_of(name, launcher.record.namespace), name
+            try:
+                if key in asked:
+                    found[key] = ray.get(asked[key], timeout=0)
+            except GetTimeoutError:
+                found[key] = None
+                self._pulses[key] = asked[key]
+                continue
+            except RayError:
+                # The actor has died, and its successor starts with a clean record.
+                pass
+            with suppress(IndefiniteError):
+                pulse = find_actor(*key).pulse.options(concurrency_group=PULSE_GROUP)
+                self._pulses[key] = pulse.remote()
+        return found
+
+    def _kill_frozen(self, namespace: str, name: str) -> None:
+        if self._may_act() and not self._is_closed.is_set():
+            message = f"its process has not answered for {self._stuck_after_ms} ms, and is replaced"
+            log_event("actor_frozen", level="CRITICAL", service=name, message=message)
+            del self._pulses[namespace, name]
+            kill_actors(namespace, [name])
 
     def _watched(self) -> list[tuple[Launcher, str]]:
         current = self._current
