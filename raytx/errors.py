@@ -181,6 +181,7 @@ class ErrorCode(StrEnum):
     NOT_REDRIVABLE = "E_NOT_REDRIVABLE"
     REDRIVEN = "E_REDRIVEN"
     KEY_FORGOTTEN = "E_KEY_FORGOTTEN"
+    CALL_UNDER_WAY = "E_CALL_UNDER_WAY"
 
 
 class CatalogueEntry(NamedTuple):
@@ -575,6 +576,15 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "deploy. Otherwise look the call up at the provider, and follow the advice of `raytx show`",
         parked_remedy="the provider may have forgotten the key of a call that may have taken "
         "effect: `raytx show ID` says what to look up there, and which command fits each answer",
+        definite=False,
+    ),
+    ErrorCode.CALL_UNDER_WAY: CatalogueEntry(
+        "a step's call has no answer and may still take effect, so a look at its provider proves "
+        "nothing yet",
+        "wait until `raytx show` asks you to look the call up, and look only then. An unanswered "
+        "call ends `call_ms_max` after it began, and once its thread has ended",
+        parked_remedy="the call may still take effect, so do not look it up yet. If no answer "
+        "arrives, raytx will ask you to",
         definite=False,
     ),
     ErrorCode.NOT_REDRIVABLE: CatalogueEntry(

@@ -1,4 +1,4 @@
-"""Turns an operator's `--not-served` into statements about single calls, or refuses the action.
+"""Turns a `--not-served` or a resolve into statements about single calls, or refuses the action.
 
 `shared_policy/provider_keys.py` has the rule. The log checks each statement again as it stores it.
 """
@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 
 from raytx.admin.transactions.unanswered_calls import (
     UnansweredCall,
+    advice_under_way,
+    steps_under_way,
     unanswered_calls,
     waiting_rollbacks,
 )
@@ -25,7 +27,7 @@ _REPEATED_SINCE: Final = "raytx may have made a call since the one that you look
 
 
 class CallStatement(NamedTuple):
-    """The provider has no record of this attempt. An empty step stands for all parked calls.
+    """The operator has looked this attempt up. An empty step stands for all parked calls.
 
     With `rollbacks_of`, it stands only for the calls of that service's `rollback_` handlers,
     and `attempt` counts only the statements about each of those.
@@ -51,19 +53,26 @@ def is_meant(selection: TransactionQuery | list[str]) -> bool:
 def statements_for(
     log: LogReader, kind: ActKind, transactions: Sequence[str], given: CallStatement | None
 ) -> dict[str, list[CallStatement] | Refusal]:
-    """Judge a retry or cancel of each transaction. For those left out, it is an ordinary action."""
+    """Judge an action on each transaction. For those left out, it is an ordinary action."""
     # Without the name of a step, a statement concerns only the calls that are parked.
     is_named = given and (given.step or given.rollbacks_of)
     wanted = transactions if is_named else _with_parked_calls(log, transactions)
     found: dict[str, list[CallStatement] | Refusal] = {}
-    for stored in _loaded(log, wanted):
-        transaction = stored.begun.transaction
+    for loaded in _loaded(log, wanted):
+        transaction = loaded.begun.transaction
         acts = log.all_acts(transaction)
-        if given and given.rollbacks_of:
+        # The records of a call must not be older than the statements that number its attempts.
+        stored = (log.stored(transaction) if acts else None) or loaded
+        if given and (refusal := _too_early(stored, given)):
+            found[transaction] = refusal
+        elif given and given.rollbacks_of:
             calls = _rollbacks_at(given.rollbacks_of, stored, acts)
             # Read this after `acts`, so that a statement that is stored in between counts.
             history = [one.record for one in log.history(transaction)]
             found[transaction] = _judge_rollbacks(calls, history, given)
+        elif given and kind is ActKind.RESOLVE:
+            if verdict := _judge_resolve(stored, acts, given):
+                found[transaction] = verdict
         elif verdict := _judge(kind, stored, acts, given):
             found[transaction] = verdict
     return found
@@ -84,11 +93,21 @@ def _loaded(log: LogReader, transactions: Sequence[str]) -> Iterator[StoredTrans
 
 def _with_parked_calls(log: LogReader, transactions: Sequence[str]) -> list[str]:
     parked = (one.transaction for one in log.summaries(transactions).values() if one.parked)
+    codes = (*LOOKED_UP_CODES, ErrorCode.CALL_UNDER_WAY)
     return [
         summary.transaction
         for summary in filter(None, map(log.lookup, parked))
-        if any(step.code in LOOKED_UP_CODES for step in summary.parked_steps)
+        if any(step.code in codes for step in summary.parked_steps)
     ]
+
+
+def _too_early(stored: StoredTransaction, given: CallStatement) -> Refusal | None:
+    """Refuse a statement about a call that is under way, unless it can mean another call."""
+    steps = [step for step in steps_under_way(stored) if given.step in ("", step)]
+    has_others = not given.step and (unanswered_calls(stored, ()) or stored.forgotten_rollbacks)
+    if not steps or has_others:
+        return None
+    return Refusal(ErrorCode.CALL_UNDER_WAY, "\n".join(map(advice_under_way, steps)))
 
 
 def _judge(
@@ -116,6 +135,22 @@ def _judge(
         return [given]
     named = [CallStatement(one.step, one.attempt) for one in calls if given.step in ("", one.step)]
     return named or _refusal(f"step {given.step!r} is not parked with E_KEY_FORGOTTEN", calls)
+
+
+def _judge_resolve(
+    stored: StoredTransaction, acts: Sequence[Act], given: CallStatement
+) -> list[CallStatement] | Refusal:
+    """Only the resolve of a call with a forgotten key has to name its attempt."""
+    calls = unanswered_calls(stored, acts)
+    if given.step:
+        calls += waiting_rollbacks(stored, acts)
+    meant = [call for call in calls if given.step in ("", call.step)]
+    # An answer about a loss advances the number too, but allows no repeat of a forgotten call.
+    was_resent = any(act.kind is ActKind.RETRY and act.attempt for act in acts)
+    is_first = given.attempt == 1 and not was_resent
+    if not is_first and any(call.attempt != given.attempt for call in meant):
+        return _refusal(_REPEATED_SINCE, meant)
+    return [CallStatement(given.step, current_attempt(acts, given.step))] if meant else []
 
 
 def _rollbacks_at(

@@ -74,7 +74,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation pr
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
 LookedUpStep = Annotated[str, option("STEP", "With --not-served: the step that you looked up.")]
 Attempt = Annotated[
-    int, typer.Option(min=1, metavar="N", help="With --not-served: the attempt that you looked up.")
+    int, typer.Option(min=1, metavar="N", help="The attempt of the call that you looked up.")
 ]
 PausedFlow = Annotated[str | None, flow_option("Name of a flow.")]
 FlowName = Annotated[str, typer.Argument(metavar="FLOW", help="Name of a flow.")]
@@ -196,6 +196,7 @@ def resolve(
     result: Annotated[
         str | None, option("JSON", "The result of an awaited perform_ step that was served.")
     ] = None,
+    attempt: Attempt = 1,
     acting: Acting,
     as_json: Json = False,
 ) -> None:
@@ -215,7 +216,9 @@ def resolve(
     """
     found = ... if result is None else parse_json(result, "--result")
     with acting.operator() as operator:
-        done = operator.resolve(transaction, step, who=acting.name, reason=reason, result=found)
+        done = operator.resolve(
+            transaction, step, who=acting.name, reason=reason, result=found, attempt=attempt
+        )
     _exit_with([done], as_json=as_json)
 
 
@@ -367,7 +370,9 @@ def acts(
             if "served" in entry
             else entry["step"]
         )
-        step += f" attempt {entry['attempt']} not served" if "attempt" in entry else ""
+        if "attempt" in entry:
+            finding = "" if entry["act"] == "resolve" else " not served"
+            step += f" attempt {entry['attempt']}{finding}"
         cells = (iso(entry["stored_ms"]), entry["who"], entry["act"], on, step, entry["reason"])
         table.add_row(*map(Text, cells))
     print_result(
@@ -417,8 +422,10 @@ def _act_on(
                 found = act(selection, dry_run=True)
                 if name == "retry" and not options.get("rollbacks_of"):
                     act = partial(act, looked_up=is_meant(selection))
-                skipped = [one for one in found if one.code == ErrorCode.KEY_FORGOTTEN]
-                ids = confirmed(name, [one for one in found if one.code != ErrorCode.KEY_FORGOTTEN])
+                # A call may end while the question is open, and then nobody has looked it up.
+                codes = (ErrorCode.KEY_FORGOTTEN, ErrorCode.CALL_UNDER_WAY)
+                skipped = [one for one in found if one.code in codes]
+                ids = confirmed(name, [one for one in found if one.code not in codes])
                 return [*act(ids, dry_run=False), *skipped]
         return list(act(selection, dry_run=dry_run))
 

@@ -85,6 +85,8 @@ class Target(NamedTuple):
     direct: int = NOT_DIRECT
     # Whether this is the query of a database, and not that of a provider.
     reads_database: bool = False
+    # For a pivot, how long its call may take.
+    call_ms_max: int = 0
 
 
 class FlowStep(msgspec.Struct, NamedStep, eq=False, gc=False):

@@ -315,7 +315,12 @@ class Flow[InputT: BaseModel = Any, ValueT = Any](Definition, Copyable):
                 targets[f"{service.name}.{name}"] = target
             for name, pivot in pivots_of(service).items():
                 targets[f"{service.name}.{name}"] = Target(
-                    service.name, name, HandlerKind.PIVOT, pivot.read_result, pivot.request_codec
+                    service.name,
+                    name,
+                    HandlerKind.PIVOT,
+                    pivot.read_result,
+                    pivot.request_codec,
+                    call_ms_max=pivot.call_ms_max,
                 )
             for target in _query_targets(service):
                 targets[f"{service.name}.{target.operation}"] = target

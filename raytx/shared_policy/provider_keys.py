@@ -11,6 +11,11 @@ names the step and the *attempt* that the operator has looked up. Each statement
 attempt, so one that arrives twice, or comes from an old page, covers nothing. A statement without a
 step is about the steps of a decided transaction that a loss of commits has parked.
 
+A statement counts only for an attempt that has *ended*. An unanswered call ends `call_ms_max` after
+it began, and once its thread has ended. Until then its step is parked with E_CALL_UNDER_WAY, which
+admits no statement and no resolve. The log changes the code to that in the write that stores a
+statement, so no reader sees E_KEY_FORGOTTEN beside the number of an attempt that has not ended.
+
 The time begins with the first call that may have reached the provider. A service stores a
 `CallNote` before that call, and withdraws it if the call provably never left. A prepare usually
 needs no note, because it has its row in the ledger. The times are in Unix ms.
@@ -19,9 +24,11 @@ needs no note, because it has its row in the ledger. The times are in Unix ms.
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from raytx.errors import ErrorCode
 from raytx.wire.messages import ActKind, Command, Kind
-from raytx.wire.records import Act
+from raytx.wire.records import Act, Parked, Resolved
 
 # A repeat needs time to reach the provider, whose clock may also be ahead.
 CALL_MARGIN_MS: Final = 15 * 60_000
@@ -29,6 +36,7 @@ CALL_MARGIN_MS: Final = 15 * 60_000
 ADVICE_MARGIN_MS: Final = 3_600_000
 # An operator can make a statement about a step that is parked with one of these.
 LOOKED_UP_CODES: Final = (ErrorCode.KEY_FORGOTTEN, ErrorCode.FAILOVER)
+SENT_AGAIN: Final = "the call is sent again, because an operator has found no record of it"
 
 
 class CallNote(NamedTuple):
@@ -76,9 +84,29 @@ def current_attempt(acts: Iterable[Act], step: str = "") -> int:
     return 1 + sum(not step or act.step in ("", step) for act in statements)
 
 
-def is_outdated(act: Act, earlier: Iterable[Act]) -> bool:
+def is_outdated(act: Act | Resolved, earlier: Iterable[Act]) -> bool:
     """Whether an action makes a statement about an attempt that is no longer the latest."""
     return act.attempt not in (0, current_attempt(earlier, act.step))
+
+
+def after_statement(act: Act, records: Iterable[Parked]) -> list[Parked]:
+    """Return the records that replace those of the calls that an action has sent again."""
+    if act.kind is not ActKind.RETRY or not act.attempt:
+        return []
+    return [_sent_again(record, act.at_ms) for record in records if _is_about(act, record)]
+
+
+def _is_about(statement: Act, record: Parked) -> bool:
+    if not statement.step:
+        return record.code == ErrorCode.FAILOVER and bool(record.step)
+    is_forgotten = record.is_wait or record.code == ErrorCode.KEY_FORGOTTEN
+    return is_forgotten and statement.step == (record.step or record.failed_step)
+
+
+def _sent_again(record: Parked, at_ms: int) -> Parked:
+    if record.is_wait:
+        return Parked.end_wait(record.transaction, record.step, at_ms)
+    return replace(record, code=ErrorCode.CALL_UNDER_WAY.value, message=SENT_AGAIN, at_ms=at_ms)
 
 
 def rollback_remedy(service: str) -> str:
@@ -91,7 +119,16 @@ def rollback_remedy(service: str) -> str:
 
 
 def may_repeat(age_ms: int, keys_kept_ms: int) -> bool:
-    return max(age_ms, 0) < keys_kept_ms - min(CALL_MARGIN_MS, keys_kept_ms // 10)
+    return max(age_ms, 0) < _repeated_ms(keys_kept_ms)
+
+
+def last_call_ms(command: Command, first_ms: int, keys_kept_ms: int) -> int:
+    """Return how late a call may have begun. Those before `notes_since_ms` obeyed no limit."""
+    return max(first_ms + _repeated_ms(keys_kept_ms), command.call.notes_since_ms)
+
+
+def _repeated_ms(keys_kept_ms: int) -> int:
+    return keys_kept_ms - min(CALL_MARGIN_MS, keys_kept_ms // 10)
 
 
 def trusted_ms(keys_kept_ms: int) -> int:

@@ -402,6 +402,8 @@ class Reply(Wire, frozen=True):
     is_blocked_by_vote: bool = False
     # With WORKING for a rollback, whether no call of the step's prepare has been sent, or will be.
     is_unsent: bool = False
+    # With ERROR or E_KEY_FORGOTTEN, how long an unanswered call may still take effect.
+    under_way_ms: int = 0
 
     @property
     def is_passing_error(self) -> bool:

@@ -625,6 +625,8 @@ class Parked(Wire, frozen=True, tag="parked"):
     @property
     def event(self) -> str:
         """A human-readable description of what happened to the step."""
+        if self.code == ErrorCode.CALL_UNDER_WAY:
+            return "call under way"
         return "parked" if self.code else self.kind.name.lower().replace("_", " ")
 
 
@@ -653,6 +655,8 @@ class Resolved(Wire, frozen=True, tag="resolved"):
     # Whether a stage has abandoned the step, which is thus rolled back whatever the decision will
     # be. The step need not be parked then, and `decision` is ABORT.
     is_abandoned: bool = False
+    # See `Act.attempt`.
+    attempt: int = 0
 
 
 class Act(Wire, frozen=True, tag="act"):
@@ -677,7 +681,7 @@ class Act(Wire, frozen=True, tag="act"):
     served: tuple[str, ...] | None = None
     # For a redrive, the id of the new attempt.
     redriven_as: str = ""
-    # The attempt of `step` that its provider has no record of; see `provider_keys`.
+    # The attempt of `step` that the operator has looked up; see `provider_keys`.
     attempt: int = 0
 
     @property

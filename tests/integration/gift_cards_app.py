@@ -27,6 +27,7 @@ def undo(call, books):
 class GiftCards(Service):
     name = "gift_cards"
     keys_kept_ms = 0
+    call_ms_max = 2_000
     commit_debit = None
     commit_hold = None
 

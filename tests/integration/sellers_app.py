@@ -4,6 +4,8 @@ Their books, and the troubles that are switched on, are files. The app therefore
 """
 
 import asyncio
+import time
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -24,6 +26,9 @@ from raytx import (
     Turns,
     Tx,
 )
+
+# An operator must wait this long before looking an unanswered call up.
+CALL_MS_MAX = 1_500
 
 
 class Sale(BaseModel):
@@ -65,7 +70,13 @@ class Books:
         self._write(seller, call, self._lines(seller, call)[1:])
 
     def serve(self, sale, call):
-        """Carry a call out, unless "dropping" is on and it is the first that loses its answer."""
+        """Carry a call out, unless "dropping" is on and it is the first that loses its answer.
+
+        While "slow" is on, the call that `sale.loses` names is on its way to the provider.
+        """
+        while sale.loses == call and self.has("slow"):
+            self.switch("called", on=True)
+            time.sleep(0.02)
         is_lost = sale.loses == call and self.has("losing")
         if not (is_lost and self.has("dropping") and not self.calls(sale.seller, call)):
             self._write(sale.seller, call, [*self._lines(sale.seller, call), "served"])
@@ -86,6 +97,7 @@ class Books:
 class Cards(Service):
     name = "cards"
     keys_kept_ms = 0
+    call_ms_max = CALL_MS_MAX
 
     def prepare_hold(self, call: Call, sale: Sale) -> None:
         Books(sale.folder).serve(sale, "hold")
@@ -103,6 +115,7 @@ class Cards(Service):
 
     def rollback_fee(self, call: Call, sale: Sale, result: None) -> None:
         Books(sale.folder).undo(sale.seller, "fee")
+        Books(sale.folder).serve(sale, "unfee")
 
     def prepare_slot(self, call: Call, sale: Sale) -> str:
         Books(sale.folder).serve(sale, "slot")
@@ -117,6 +130,7 @@ class Cards(Service):
 class Bank(Service):
     name = "bank"
     keys_kept_ms = 0
+    call_ms_max = CALL_MS_MAX
 
     def perform_pay(self, call: Call, sale: Sale) -> Paid:
         Books(sale.folder).serve(sale, "pay")
@@ -124,6 +138,28 @@ class Bank(Service):
 
     def perform_bonus(self, call: Call, sale: Sale) -> None:
         Books(sale.folder).serve(sale, "bonus")
+
+
+class Abroad(Service):
+    """A provider that may still carry a call out a minute after it has failed."""
+
+    name = "abroad"
+    keys_kept_ms = 0
+
+    def prepare_reserve(self, call: Call, sale: Sale) -> None:
+        Books(sale.folder).serve(sale, "reserve")
+
+    def commit_reserve(self, call: Call, sale: Sale, result: None) -> None:
+        Books(sale.folder).serve(sale, "settle")
+
+    def rollback_reserve(self, call: Call, sale: Sale, result: None) -> None:
+        Books(sale.folder).serve(sale, "refund")
+
+    def perform_wire(self, call: Call, sale: Sale) -> None:
+        Books(sale.folder).serve(sale, "wire")
+
+    def perform_tip(self, call: Call, sale: Sale) -> None:
+        Books(sale.folder).serve(sale, "tip")
 
 
 class Mail(Service):
@@ -150,6 +186,7 @@ class Ledger(SerializableService):
 
 cards = Cards()
 bank = Bank()
+abroad = Abroad()
 mail = Mail()
 ledger = Ledger()
 turns = Turns()
@@ -175,6 +212,27 @@ async def sell(tx: Tx, sale: Sale) -> Paid:
     tx.after_commit(bank.perform_bonus, sale)
     tx.after_commit(mail.perform_thank, sale)
     return paid
+
+
+@Flow.define(services=[abroad])
+async def sell_abroad(tx: Tx, sale: Sale) -> None:
+    await tx.step(abroad.prepare_reserve, sale)
+    if sale.loses == "refund":
+        raise Abort("NO")
+    await tx.step(abroad.perform_wire, sale)
+    tx.after_commit(abroad.perform_tip, sale)
+
+
+@Flow.define(services=[cards], events=[approved])
+async def regret(tx: Tx, sale: Sale) -> None:
+    with suppress(ValueError):
+        async with tx.attempt():
+            await tx.step(cards.prepare_fee, sale)
+            if sale.then == "sleep":
+                raise ValueError("the fee is not due")
+    if sale.then == "sleep":
+        await tx.wait(approved)
+    raise Abort("NO")
 
 
 class Run(BaseModel):
@@ -217,4 +275,4 @@ async def sell_all(tx: Tx, run: Run) -> None:
     tx.start_all(sell, sales, key="april")
 
 
-app = App(flows=[sell, settle, settle_all, sell_all, report])
+app = App(flows=[sell, sell_abroad, regret, settle, settle_all, sell_all, report])

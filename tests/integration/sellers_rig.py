@@ -27,7 +27,12 @@ class SellersMarket:
         try:
             yield self
         finally:
+            self.books.switch("slow", on=False)
             self.client._close_and_log(0)
+
+    def restart(self):
+        self.client._close_and_log(0)
+        self.client = connect(self.data, app=APP, in_process=True)
 
     def restore(self):
         """Continue from the backup that `raytx backup DATA-backup` has made."""

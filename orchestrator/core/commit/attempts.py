@@ -30,6 +30,8 @@ from raytx.wire.step_names import AT_TURNS, StepKind
 
 # The longer a backlog is, the less often each of its steps is repeated while it awaits a permit.
 BACKLOG_REMINDERS_PER_S = 50
+# The advice for these codes must appear, and must go once the call has another outcome.
+_KEY_CODES = frozenset((ErrorCode.KEY_FORGOTTEN, ErrorCode.CALL_UNDER_WAY))
 
 
 class Attempts:
@@ -145,10 +147,16 @@ class Attempts:
         # Retries cannot help the rollback of a subflow whose child an operator has resolved.
         needs_operator = progress.kind is Kind.ROLLBACK and reply.code == ErrorCode.FAILOVER
         is_refused = reply.status is Status.NO or needs_operator
-        is_new_code = progress.parked and reply.code != progress.error_code
+        # A pause or an outage may have replaced the code of a call that is under way.
+        code = ErrorCode.CALL_UNDER_WAY if progress.is_under_way else progress.error_code
+        is_new_code = progress.parked and reply.code != code
         is_own = progress.step_kind is StepKind.SEND
         is_final = is_own and (is_refused or reply.code == ErrorCode.UNKNOWN)
-        is_about_key = _is_about_key(progress, reply)
+        is_about_key = _is_about_call(reply) and not _KEY_CODES.isdisjoint((reply.code, code))
+        if _is_about_call(reply):
+            progress.set_under_way(is_under_way=reply.code == ErrorCode.CALL_UNDER_WAY)
+        if reply.code == ErrorCode.KEY_FORGOTTEN:
+            txn.trouble.forget_lookup(progress.step.name)
         if is_new_code and txn.decided and (is_final or needs_operator or is_about_key):
             # Park the step afresh, so that the operator sees why its target refuses it now.
             progress.set_parked(parked=False)
@@ -167,7 +175,9 @@ class Attempts:
         ):
             self._call.enforce(txn, parking, progress)
             step = step_facts(txn, progress)
-        if retry := after_decision.next_try(txn.id, step, reply.retry_after_ms):
+        is_awaited = reply.code == ErrorCode.CALL_UNDER_WAY
+        asked_ms = reply.under_way_ms if is_awaited else reply.retry_after_ms
+        if retry := after_decision.next_try(txn.id, step, asked_ms):
             self._call.enforce(txn, retry, progress)
         else:
             progress.stop_timer()
@@ -207,10 +217,8 @@ class Attempts:
         self._call.enforce(txn, deadlines.on_queue(order, progress.first_sent_ms, wait_ms))
 
 
-def _is_about_key(progress: StepProgress, reply: Reply) -> bool:
-    """The advice for a forgotten key must appear, and must go once the call has been repeated."""
-    was_called = reply.calls > 0 or reply.status in (Status.NO, Status.NOT_YET)
-    return was_called and ErrorCode.KEY_FORGOTTEN in (reply.code, progress.error_code)
+def _is_about_call(reply: Reply) -> bool:
+    return reply.calls > 0 or reply.status in (Status.NO, Status.NOT_YET)
 
 
 def _is_limited_prepare(reply: Reply) -> bool:

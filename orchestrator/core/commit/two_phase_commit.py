@@ -191,6 +191,7 @@ class TwoPhaseCommit:
         if txn.waits:
             self.attempts.review_waits(txn)
         self._rearm(txn)
+        self.parking.review_call(txn)
         self.finishing.rollback_waits.review(txn)
         self.finishing.report_outcome(txn)
 

@@ -58,6 +58,8 @@ class Votes:
         if txn.state is not _PREPARING or txn.deciding is not None:
             return
         status = reply.status
+        if status is not _YES:
+            self._note_call_end(txn, progress, reply)
         if status is _YES:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             # The order has committed before, but a restore or failover has made the log forget it.
@@ -140,6 +142,14 @@ class Votes:
             failing=first_failing(txn),
         )
         self._call.enforce(txn, deadlines.on_time_limit(late))
+
+    def _note_call_end(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Only the refusal of a repeat accounts for all the calls of a step."""
+        step = progress.step.name
+        ends_ms = self._call.now_ms + reply.under_way_ms
+        is_later = reply.under_way_ms > 0 and ends_ms > txn.trouble.call_end_ms(step)
+        if is_later or reply.code == ErrorCode.KEY_FORGOTTEN:
+            txn.trouble.note_call_end(step, ends_ms)
 
     def _try_to_give_way(self, txn: Transaction, progress: StepProgress) -> bool:
         """Give way if others need the locks while a locking step keeps timing out."""

@@ -134,9 +134,11 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
 def release_rollback(protocol: TwoPhaseCommit, txn: Transaction, step: str) -> None:
     """Apply a statement to a rollback that is not parked. Nothing else is sent or retried."""
     txn.trouble.note_lookup(protocol.call.wall_ms, [step])
-    protocol.finishing.rollback_waits.end_wait(txn, step)
+    # The log has ended the wait in the write that stored the statement.
+    txn.trouble.end_rollback_wait(step)
     progress = txn.steps.get(step)
     if progress is not None and progress.phase is Phase.FINISHING:
+        progress.set_under_way(is_under_way=True)
         protocol.retry_step(txn, progress, by_operator=True)
 
 

@@ -64,6 +64,10 @@ class SleepersRollbacks:
             return is_rollback_failing(txn, step)
         return any(wait.step == step for wait in sleeper.forgotten_rollbacks)
 
+    def is_under_way(self, sleeper: StoredTransaction, step: str) -> bool:
+        txn = self.by_id.get(sleeper.begun.transaction)
+        return txn is not None and step in txn.steps and txn.steps[step].is_under_way
+
     def resolve(self, sleeper: StoredTransaction, step: str) -> None:
         """Start over from records that include an operator's resolution of the step."""
         self.drop(sleeper.begun.transaction)
@@ -85,6 +89,12 @@ class SleepersRollbacks:
         if (txn := self.by_id.pop(identity, None)) is not None:
             for progress in txn.steps.values():
                 progress.stop_awaiting()
+
+    def drop_idle(self, identity: str, step: str) -> None:
+        """Let the next check record anew that a rollback waits; see `record_unsent`."""
+        txn = self.by_id.get(identity)
+        if txn is not None and txn.trouble.has_forgotten_key(step):
+            self.drop(identity)
 
     def drop_partitions(self, partitions: Collection[int]) -> None:
         for txn in [txn for txn in self.by_id.values() if txn.partition in partitions]:

@@ -17,7 +17,7 @@ MANUAL_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER)
 
 def on_error(step: StepFacts, wall_ms: int, *, is_refused: bool) -> ParkStep | None:
     """An attempt has failed. Only a provider or an after-commit step can refuse at this point."""
-    if step.error_code == ErrorCode.KEY_FORGOTTEN:
+    if step.error_code in (ErrorCode.KEY_FORGOTTEN, ErrorCode.CALL_UNDER_WAY):
         return ParkStep(RuleName.FORGOTTEN_KEY, step.error_code, step.error_message)
     if is_refused or step.is_exhausted:
         # `NotYet` has no code, and the log would take a record without one for an unparking.
@@ -35,6 +35,9 @@ def next_try(order: str, step: StepFacts, asked_ms: int) -> Retry | None:
     # Once the key of this start has expired, a retry would revive an order that was cancelled.
     if step.error_code == ErrorCode.KEY_ABORTED:
         return None
+    # The service knows when the call ends, and an operator is waiting for that.
+    if step.error_code == ErrorCode.CALL_UNDER_WAY:
+        return Retry(RuleName.FINISH_BACKOFF, max(asked_ms, 1))
     if step.is_parked:
         return Retry(RuleName.FINISH_BACKOFF, max(step.retry.backoff_ms_max, asked_ms))
     delay_ms = step.retry.delay_ms(step.attempt, f"{order}/{step.name}/finish")

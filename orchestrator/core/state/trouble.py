@@ -10,6 +10,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.policy.verdicts import ParkOrder
 from raytx.wire.messages import Kind
 from raytx.wire.reasons import KEY_WAITS
 from raytx.wire.records import Parked, StoredTransaction
@@ -49,6 +50,10 @@ class Trouble(msgspec.Struct, eq=False):
     retried_ms: int = 0
     # Each step's `Command.looked_up_ms`.
     looked_up_ms: dict[str, int] | None = None
+    # For each step, until when its unanswered prepare may take effect, on the shard's clock.
+    call_ends_ms: dict[str, int] | None = None
+    # The latest parking for a forgotten key, which is recorded once its call has ended.
+    forgotten: ParkOrder | None = None
     # For each step that an operator resolved, whether the service's ledger still disagrees. This is
     # used when the transaction has no steps because the flow is not deployed.
     resolved_steps: dict[str, bool] = {}
@@ -109,6 +114,19 @@ class Trouble(msgspec.Struct, eq=False):
     def note_lookup(self, wall_ms: int, steps: Iterable[str]) -> None:
         """An operator has stated that the providers have no record of these steps' calls."""
         self.looked_up_ms = (self.looked_up_ms or {}) | dict.fromkeys(steps, wall_ms)
+
+    def forget_lookup(self, step: str) -> None:
+        """The step needs a new statement, so the former one must not allow a later call."""
+        (self.looked_up_ms or {}).pop(step, None)
+
+    def note_call_end(self, step: str, at_ms: int) -> None:
+        self.call_ends_ms = (self.call_ends_ms or {}) | {step: at_ms}
+
+    def call_end_ms(self, step: str) -> int:
+        return (self.call_ends_ms or {}).get(step, 0)
+
+    def note_forgotten(self, verdict: ParkOrder) -> None:
+        self.forgotten = verdict
 
     def is_looked_up(self, step: str) -> bool:
         return step in (self.looked_up_ms or ())

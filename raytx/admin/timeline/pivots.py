@@ -6,6 +6,7 @@ from raytx.admin.timeline.steps import StepView
 from raytx.admin.transactions.unanswered_calls import command_if_served
 from raytx.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.core.policy.pivots import Protection, protection_of
+from raytx.shared_policy.provider_keys import LOOKED_UP_CODES
 from raytx.wire.records import StepAnswer, StoredTransaction
 
 
@@ -36,7 +37,7 @@ def unanswered_pivot(stored: StoredTransaction, steps: Sequence[StepView]) -> st
 def advice_on_pivot(stored: StoredTransaction, protection: Protection | None) -> list[str]:
     """Advise on a parked flow. `raytx reconcile` and `UnansweredCall` cover their own codes."""
     codes = {parked.code for parked in stored.parked}
-    if protection is None or not codes - {ErrorCode.FAILOVER, ErrorCode.KEY_FORGOTTEN}:
+    if protection is None or not codes - {*LOOKED_UP_CODES, ErrorCode.CALL_UNDER_WAY}:
         return []
     transaction = stored.begun.transaction
     step = protection.step
@@ -44,7 +45,7 @@ def advice_on_pivot(stored: StoredTransaction, protection: Protection | None) ->
         f"step {step} has no answer. If its retries do not get one, look it up at its provider: "
         f"its call.reference is {stored.begun.identity}-{step}\n"
         f"  if the call has taken effect: {command_if_served(transaction, step)}\n"
-        f"  if it has not: pause its service, look again, then "
+        f"  if it has not: pause its service, look again after its `call_ms_max`, then "
         f"`raytx cancel {transaction} --not-served`"
     )
     if protection.is_served:

@@ -1,4 +1,4 @@
-"""The calls that are parked with E_KEY_FORGOTTEN, and what an operator can do about each."""
+"""The calls that are under way or parked with E_KEY_FORGOTTEN, and what an operator can do."""
 
 from collections.abc import Sequence
 from enum import StrEnum
@@ -67,7 +67,8 @@ class UnansweredCall(msgspec.Struct, frozen=True):
 
     @property
     def advice(self) -> str:
-        resolve = f"`raytx resolve {self.transaction} {shell_word(self.step)} --reason served`"
+        served = f"--attempt {self.attempt} --reason served"
+        resolve = f"`raytx resolve {self.transaction} {shell_word(self.step)} {served}`"
         cancel = f"`raytx cancel {self.transaction}`"
         if_not = f"{self.statement('retry')}, which sends it again"
         match self.remedy:
@@ -77,7 +78,7 @@ class UnansweredCall(msgspec.Struct, frozen=True):
                 if_done = f"undo it at the provider, then {resolve}"
                 if_not = "the same command. A retry would make the call, and then undo it"
             case Remedy.ENTER_RESULT:
-                enter = command_if_served(self.transaction, self.step)
+                enter = command_if_served(self.transaction, self.step, self.attempt)
                 if_done = f"{enter}, with what its handler would return"
                 if_not += (
                     f"\n  or, to abort instead: {self.statement('cancel')}"
@@ -88,7 +89,7 @@ class UnansweredCall(msgspec.Struct, frozen=True):
                 if_done = f"undo it at the provider, then {if_not}"
             case Remedy.ABORT_AS_IT_IS:
                 if_done = (
-                    f"`raytx resolve {self.transaction} --reason served`, which undoes nothing, "
+                    f"`raytx resolve {self.transaction} {served}`, which undoes nothing, "
                     "then fulfil or refund the order by hand"
                 )
             case Remedy.CANCEL_AND_UNDO:
@@ -119,8 +120,31 @@ def waiting_rollbacks(stored: StoredTransaction, acts: Sequence[Act]) -> list[Un
     return [_call_of(stored, wait, acts) for wait in waits]
 
 
-def command_if_served(transaction: str, step: str) -> str:
-    return f"`raytx resolve {transaction} {shell_word(step)} --result JSON --reason served`"
+def steps_under_way(stored: StoredTransaction) -> list[str]:
+    """Return the steps whose calls must not be looked up yet.
+
+    An undecided flow keeps its record after the answer, which its next stage has.
+    """
+    stages = stored.flow.stages if stored.flow else []
+    answered = {answer.step for stage in stages for answer in stage.answers}
+    records = (one for one in stored.parked if one.code == ErrorCode.CALL_UNDER_WAY)
+    return [
+        one.step or one.failed_step
+        for one in records
+        if one.step or one.failed_step not in answered
+    ]
+
+
+def advice_under_way(step: str) -> str:
+    return (
+        f"the call of step {step} is under way, so a look at its provider proves nothing yet. If "
+        "no answer arrives, `raytx show` will ask you to look it up"
+    )
+
+
+def command_if_served(transaction: str, step: str, attempt: int = 0) -> str:
+    options = f"--result JSON --attempt {attempt}" if attempt else "--result JSON"
+    return f"`raytx resolve {transaction} {shell_word(step)} {options} --reason served`"
 
 
 def _call_of(stored: StoredTransaction, parked: Parked, acts: Sequence[Act]) -> UnansweredCall:

@@ -74,6 +74,7 @@ provider = Provider()
 class Cards(Service):
     name = "cards"
     keys_kept_ms = 0
+    call_ms_max = 1_000
     commit_hold = None
     commit_look = None
 

@@ -49,6 +49,7 @@ class Sale(BaseModel):
 class Cards(Service):
     name = "cards"
     keys_kept_ms = HOUR_MS
+    call_ms_max = 1_000
     commit_debit = None
     commit_hold = None
     commit_credit = None

@@ -129,7 +129,9 @@ def test_a_cancel_of_an_unserved_call_needs_its_retries_to_be_paused(office):
     office.submit(trouble="broken")
     assert "raytx pause --service bank" in office.run("raytx cancel p --not-served")
     office.run("raytx pause --service bank --reason outage")
-    office.run("raytx cancel p --not-served")
+    # A call from just before the pause may still take effect.
+    assert "E_CALL_UNDER_WAY" in office.run("raytx cancel p --not-served")
+    until(lambda: "E_CALL_UNDER_WAY" not in office.run("raytx cancel p --not-served"))
     assert office.outcome().code == "E_CANCELLED"
     office.bank.switch("broken", on=False)
     office.run("raytx resume --service bank")
@@ -236,7 +238,7 @@ def test_the_console_takes_a_result(office, press):
 def test_the_console_cancels_an_unserved_call(office, press):
     transaction = office.submit(trouble="broken")
     Operator(office.client).pause(service="bank", who="ann", reason="outage")
-    press(transaction, "Cancel", not_served="yes")
+    until(lambda: "E_CALL_UNDER_WAY" not in press(transaction, "Cancel", not_served="yes").text)
     assert office.outcome().code == "E_CANCELLED"
 
 

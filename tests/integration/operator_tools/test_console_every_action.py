@@ -51,7 +51,9 @@ REASONS = [
     Reason("BOUNCED", then="bounce"),
 ]
 # These need a crashing shard, a deadlock or a bad deploy, so the test chooses the code of a bug.
-FORCED = sorted(set(ENDS) - {reason.code for reason in REASONS} - {ErrorCode.FAILOVER})
+FORCED = sorted(
+    set(ENDS) - {reason.code for reason in REASONS} - {ErrorCode.FAILOVER, ErrorCode.CALL_UNDER_WAY}
+)
 
 
 class Clerk:

@@ -69,6 +69,7 @@ class Bank(Service):
     """Each call takes the next behaviour from the script, and succeeds once that is empty."""
 
     name = "bank"
+    call_ms_max = 2_000
 
     def __init__(self, script, keys_kept_ms=0):
         self.keys_kept_ms = keys_kept_ms
@@ -176,5 +177,6 @@ def test_an_http_service_does_not_rely_on_a_transport_that_may_have_retried(pay)
             raise httpx2.ConnectError("the second request has failed too")
 
     options = {"after_commit": ["pay"], "keys_kept_ms": 0, "transport": Retrying()}
+    options["call_ms_max"] = 2_000
     with pay(HttpService("bank", "http://127.0.0.1", **options)) as client:
         until(lambda: parked(client))
