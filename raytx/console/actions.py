@@ -7,6 +7,7 @@ allows it. The shard checks the state again when the action arrives.
 import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Self
+from urllib.parse import urlencode
 
 from starlette.datastructures import QueryParams
 from starlette.requests import Request
@@ -77,15 +78,32 @@ class ConsoleAction(NamedTuple):
             return f"{self.verb}: {f'step {self.step} of ' if self.step else ''}{target}"
         return f"{self.verb} {target}"
 
+    @property
+    def is_unserved_call(self) -> bool:
+        """Whether the operator must confirm that the provider has no record of `attempt`."""
+        return bool(self.attempt) and self.name != "resolve"
+
     def for_present_state(self, found: Timeline) -> Self:
-        """Choose the form that fits the transaction, wherever the operator has come from."""
+        """Choose the form that fits the transaction, but keep an attempt that is already named."""
         calls = [call for call in found.unanswered_calls if self.step in ("", call.step)]
         if self.name == "retry" and calls and (self.step or not found.awaits_loss):
-            return self._replace(step=calls[0].step, attempt=calls[0].attempt)
+            return self._replace(step=calls[0].step, attempt=self.attempt or calls[0].attempt)
+        if self.name == "resolve" and calls:
+            return self._replace(attempt=self.attempt or calls[0].attempt)
         if self.name == "cancel" and found.protected_by and not self.is_for_batch:
-            attempt = next((call.attempt for call in calls if call.is_awaited), 0)
-            return self._replace(is_for_pivot=True, step=found.unanswered_step, attempt=attempt)
+            attempt = self.attempt or next((call.attempt for call in calls if call.is_awaited), 0)
+            step = self.step or found.unanswered_step
+            return self._replace(is_for_pivot=True, step=step, attempt=attempt)
         return self
+
+    def steps_under_way(self, found: Timeline) -> list[str]:
+        return [step for step in found.under_way if self.step in ("", step)]
+
+    def address(self) -> str:
+        """The address of this form, which always shows the same attempt of the same step."""
+        fields = {"act": self.name, "id": self.transactions[0], "step": self.step}
+        pivot = {"pivot": "yes"} if self.is_for_pivot else {}
+        return f"/acts/new?{urlencode(fields | pivot)}&attempt={self.attempt}"
 
     def arguments(self, who: str, reason: str) -> dict[str, Any]:
         recorded = {"who": who, "reason": reason}
@@ -93,7 +111,8 @@ class ConsoleAction(NamedTuple):
             has_result = self.is_for_pivot and self.step
             found = {"result": parse_json(self.result, "result")} if has_result else {}
             step = self.step or None
-            return {"transaction": self.transactions[0], "step": step, **recorded, **found}
+            call = {"step": step, "attempt": self.attempt}
+            return {"transaction": self.transactions[0], **call, **recorded, **found}
         if self.name in _PAUSES:
             return {"flow": self.flow or None, "service": self.service or None, **recorded}
         finding: dict[str, Any] = {"batch": True} if self.is_for_batch else {}
@@ -103,6 +122,9 @@ class ConsoleAction(NamedTuple):
             finding |= {"step": self.step, "attempt": self.attempt}
         elif self.served == () and self.name == "retry":
             finding["looked_up"] = False
+        elif self.served == ():
+            # The form was shown before any call had ended, so it names none.
+            finding["attempt"] = 0
         return {"transactions": list(self.transactions), **recorded, **finding}
 
     def leaves_out(self, one: TransactionSummary) -> bool:
@@ -235,6 +257,9 @@ class ActionPages:
         # A form that is shown again must still name the attempt that its operator has looked up.
         if found and is_new:
             action = action.for_present_state(found)
+            if action.attempt and "attempt" not in request.query_params:
+                # After Back, a browser restores the ticks of whatever form an address now has.
+                return RedirectResponse(action.address(), 303)
         step = found.step_named(action.step) if found else None
         takes_result = action.name == "resolve" and action.is_for_pivot
         schema = queries.result_schema(step) if step and takes_result else {}
@@ -254,6 +279,7 @@ class ActionPages:
             known=known,
             possible=possible,
             found=found,
+            under_way=action.steps_under_way(found) if found else [],
             left_out=[one for one in known.values() if action.leaves_out(one)],
             expected=expected_in(schema),
             skeleton=skeleton_of(schema) if schema else "",
@@ -301,7 +327,9 @@ def _action_on(
         raise invalid_input("resolve: name the step")
     if name == "retry":
         return ConsoleAction(name, transactions, step, served=_served(fields), attempt=attempt)
-    return ConsoleAction(name, transactions, step if name == "resolve" else "")
+    if name == "resolve":
+        return ConsoleAction(name, transactions, step, attempt=attempt)
+    return ConsoleAction(name, transactions)
 
 
 def _attempt_in(fields: QueryParams) -> int:
@@ -320,7 +348,7 @@ def _served(fields: QueryParams) -> tuple[str, ...] | None:
 
 
 def _check_finding(action: ConsoleAction, fields: QueryParams) -> None:
-    if action.attempt and action.served != ():
+    if action.is_unserved_call and action.served != ():
         raise invalid_input("Confirm first that the provider has no record of the call")
     if action.served and fields.get("not_served"):
         raise invalid_input("served: either name the served steps, or confirm that there are none")

@@ -111,6 +111,47 @@ def test_one_statement_allows_one_call(page, market, second):
     assert (market.books.calls("ann", "pay"), market.found("ann").state) == (2, "preparing")
 
 
+def send_again(page):
+    click(page, "It was not…")
+    page.get_by_label(STATEMENT).check()
+    confirm(page, "Send again")
+
+
+def test_the_back_button_does_not_carry_a_statement_over_to_the_next_attempt(page, market):
+    market.books.switch("dropping", on=True)
+    open_payout(page, market)
+    send_again(page)
+    until(lambda: "--attempt 2" in market.run("raytx show ann"))
+    page.go_back()
+    page.get_by_label(STATEMENT).check()
+    confirm(page, "Send again")
+    expect(page.get_by_role("status").last).to_contain_text("refused")
+    assert (market.books.calls("ann", "pay"), market.books.count("ann", "pay")) == (2, 1)
+
+
+def test_no_page_asks_about_a_call_that_is_under_way(page, market):
+    market.books.switch("dropping", on=True)
+    transaction = open_payout(page, market)
+    market.books.switch("slow", on=True)
+    send_again(page)
+    until(lambda: market.books.has("called"))
+    click(page, "Back to the transaction")
+    expect(page.locator("main .alert").first).to_contain_text("is under way")
+    expect(page.locator("main .button")).to_have_count(0)
+    for action in "retry", "cancel", "resolve&pivot=yes", "resolve&pivot=yes&step=pay":
+        page.goto(f"/acts/new?id={transaction}&act={action}")
+        expect(page.locator("main")).to_contain_text("is under way")
+        expect(page.locator("form.act")).to_have_count(0)
+    page.goto("/parked")
+    expect(page.locator("main tbody .button")).to_have_count(0)
+
+    market.books.switch("slow", on=False)
+    until(lambda: market.codes("ann"), [FORGOTTEN])
+    page.goto(f"/transactions/{transaction}")
+    expect(page.get_by_role("link", name="It was carried out…")).to_have_count(1)
+    assert (market.books.calls("ann", "pay"), market.books.count("ann", "pay")) == (2, 1)
+
+
 def test_the_first_alert_has_the_call_and_both_answers(page, market):
     open_payout(page, market)
     alert = page.locator("main .alert").first
