@@ -152,11 +152,8 @@ class Attempts:
         is_new_code = progress.parked and reply.code != code
         is_own = progress.step_kind is StepKind.SEND
         is_final = is_own and (is_refused or reply.code == ErrorCode.UNKNOWN)
-        is_about_key = _is_about_call(reply) and not _KEY_CODES.isdisjoint((reply.code, code))
-        if _is_about_call(reply):
-            progress.set_under_way(is_under_way=reply.code == ErrorCode.CALL_UNDER_WAY)
-        if reply.code == ErrorCode.KEY_FORGOTTEN:
-            txn.trouble.forget_lookup(progress.step.name)
+        is_about_key = _is_about_key(reply, code)
+        _note_call(txn, progress, reply)
         if is_new_code and txn.decided and (is_final or needs_operator or is_about_key):
             # Park the step afresh, so that the operator sees why its target refuses it now.
             progress.set_parked(parked=False)
@@ -175,9 +172,7 @@ class Attempts:
         ):
             self._call.enforce(txn, parking, progress)
             step = step_facts(txn, progress)
-        is_awaited = reply.code == ErrorCode.CALL_UNDER_WAY
-        asked_ms = reply.under_way_ms if is_awaited else reply.retry_after_ms
-        if retry := after_decision.next_try(txn.id, step, asked_ms):
+        if retry := after_decision.next_try(txn.id, step, _asked_ms(reply)):
             self._call.enforce(txn, retry, progress)
         else:
             progress.stop_timer()
@@ -215,6 +210,21 @@ class Attempts:
     def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
         order = order_facts(txn, self._call)
         self._call.enforce(txn, deadlines.on_queue(order, progress.first_sent_ms, wait_ms))
+
+
+def _note_call(txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+    if _is_about_call(reply):
+        progress.set_under_way(is_under_way=reply.code == ErrorCode.CALL_UNDER_WAY)
+    if reply.code == ErrorCode.KEY_FORGOTTEN:
+        txn.trouble.forget_lookup(progress.step.name)
+
+
+def _asked_ms(reply: Reply) -> int:
+    return reply.under_way_ms if reply.code == ErrorCode.CALL_UNDER_WAY else reply.retry_after_ms
+
+
+def _is_about_key(reply: Reply, earlier_code: str) -> bool:
+    return _is_about_call(reply) and not _KEY_CODES.isdisjoint((reply.code, earlier_code))
 
 
 def _is_about_call(reply: Reply) -> bool:

@@ -6,7 +6,6 @@ from typing import Final
 
 from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.core.policy.verdicts import ParkStep, RuleName
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.shared_policy.provider_keys import SENT_AGAIN
@@ -58,9 +57,7 @@ def record_unsent(protocol: TwoPhaseCommit, txn: Transaction, step: str) -> None
             protocol.parking.record_call(txn)
         else:
             progress = txn.steps[name]
-            rule = RuleName.FORGOTTEN_KEY if step else RuleName.LOST_DECISION
-            verdict = ParkStep(rule, progress.error_code, progress.error_message)
-            protocol.parking.park_step(txn, progress, verdict)
+            protocol.parking.record_step(txn, progress, progress.error_code, progress.error_message)
 
 
 def is_under_way(txn: Transaction, step: str) -> bool:
