@@ -28,6 +28,7 @@ async def post(port, path, key=""):
 class Silent(Service):
     name = "silent"
     keys_kept_ms = KEYS_KEPT_MS
+    call_ms_max = 3_000
     commit_charge = None
 
     @contextmanager
