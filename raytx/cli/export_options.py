@@ -14,9 +14,9 @@ from raytx.admin.data.payment_export import (
     ExportFile,
     ExportFormat,
     PaymentExport,
-    PaymentState,
     read_export,
 )
+from raytx.admin.data.payment_rows import PaymentState
 from raytx.admin.typed_times import parse_time
 from raytx.errors import invalid_input
 from raytx.tables.cells import DecimalMark

@@ -12,7 +12,8 @@ from raytx.admin.data.loss_answers import Answered, Review
 from raytx.admin.data.loss_plan import Item, LossAnswer, Statements
 from raytx.admin.data.loss_status import LossStatus
 from raytx.admin.data.lost_payments import ManualEntry, Mismatch
-from raytx.admin.data.payment_export import Payment, PaymentExport
+from raytx.admin.data.payment_export import PaymentExport
+from raytx.admin.data.payment_rows import Payment
 from raytx.admin.data.reconcile import DoubtfulWork, Reconciliation
 from raytx.admin.number_text import plural
 from raytx.admin.transactions.lost_steps import LostStep

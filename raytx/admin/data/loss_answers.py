@@ -10,7 +10,7 @@ from raytx.admin.action_results import ActionResult, ActionStatus
 from raytx.admin.data.forget import all_matches
 from raytx.admin.data.loss_plan import Item, LossAnswer, Plan, Statements, make_plan, next_answers
 from raytx.admin.data.lost_payments import PaymentComparison, PaymentMatcher, ProviderSteps
-from raytx.admin.data.payment_export import Payment
+from raytx.admin.data.payment_rows import Payment
 from raytx.admin.data.reconcile import Reconciliation, reconciliation
 from raytx.admin.deployed import open_log
 from raytx.admin.operator import Operator

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from raytx.admin.data.lost_payments import PaymentComparison, ProviderSteps, family_of
-from raytx.admin.data.payment_export import Payment, PaymentState
+from raytx.admin.data.payment_rows import Payment, PaymentState
 from raytx.admin.data.reconcile import DoubtfulWork, Reconciliation
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.core.recovery.served_requests import with_confirmation

@@ -16,7 +16,7 @@ import msgspec
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.service import Service
 from raytx.admin.data.forget import all_matches
-from raytx.admin.data.payment_export import Payment, PaymentState
+from raytx.admin.data.payment_rows import Payment, PaymentState
 from raytx.admin.data.reconcile import Reconciliation
 from raytx.application.app import App
 from raytx.definitions.kept_keys import kept_by_providers

@@ -1,8 +1,6 @@
 """Reads a provider's export of its calls, as its dashboard writes it.
 
-Providers differ in how they show a refund. It may be the status of the payment's row, an amount in
-that row, or a row of its own with a negative amount. All rows with one reference are therefore
-combined. A status word that has no known meaning is an error.
+A status word that has no known meaning is an error. `payment_rows` combines the rows.
 """
 
 import re
@@ -14,6 +12,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raytx.admin.data.payment_rows import (
+    USUAL_MEANINGS,
+    Payment,
+    PaymentRow,
+    PaymentState,
+    combined,
+)
+from raytx.admin.data.refund_signs import RefundSigns, is_type, sign_of_word
 from raytx.errors import invalid_input
 from raytx.limits import ECHO_CHARS_MAX, clipped
 from raytx.tables.cells import AmbiguousError, Numbers
@@ -35,40 +41,17 @@ class Column(StrEnum):
     REFUNDED = "refunded"
 
 
-class PaymentState(StrEnum):
-    # The provider has captured money or delivered something.
-    PAID = "paid"
-    # The call was refunded in full, or voided.
-    REFUNDED = "refunded"
-    # The call was declined, or has only authorized a payment.
-    UNPAID = "unpaid"
-    # The call is pending, disputed or partly refunded, so a person must look at it.
-    UNCLEAR = "unclear"
-
-
 USUAL_NAMES: Final[Mapping[Column, Sequence[str]]] = {
     Column.REFERENCE: ("Reference", "Reference (metadata)", "Merchant Reference"),
     Column.STATUS: ("Status", "Record Type"),
     Column.AMOUNT: ("Amount", "Gross", "Main Amount"),
-    Column.REFUNDED: ("Amount Refunded",),
+    Column.REFUNDED: ("Amount Refunded", "Refunded Amount"),
 }
-_VOIDS: Final = ("canceled", "cancelled", "voided")
-_ACCEPTANCES: Final = ("received", "authorized", "authorised", "uncaptured", "requires capture")
-USUAL_STATUSES: Final[Mapping[PaymentState, Sequence[str]]] = {
-    PaymentState.PAID: (
-        *("paid", "succeeded", "captured", "completed", "settled", "sent for settle"),
-        *("sent", "delivered"),
-    ),
-    PaymentState.REFUNDED: ("refunded", "sent for refund", *_VOIDS),
-    PaymentState.UNPAID: (
-        *_ACCEPTANCES,
-        *("failed", "declined", "refused", "denied", "requires payment method"),
-    ),
-    PaymentState.UNCLEAR: ("pending", "processing", "partially refunded", "disputed", "reversed"),
-}
-# A description may have other text around the reference. An idempotency key ends with its kind.
+# A description may have other text around the reference. Digits may precede it only if it has its
+# step. That group also takes any text that touches the step's name; see `paid_steps`.
+# An idempotency key ends with its kind.
 _REFERENCE: Final = re.compile(
-    r"(?<![0-9a-f])(?P<identity>[0-9a-f]{32})(?![0-9a-f])"
+    r"(?:(?<![0-9a-f])|(?=[0-9a-f]{32}-\w))(?P<identity>[0-9a-f]{32})(?![0-9a-f])"
     r"(?:-(?P<step>\w+(?:\.r?\d+)*)(?P<rollback>-rollback)?)?",
     re.IGNORECASE,
 )
@@ -88,27 +71,6 @@ class ExportFormat(NamedTuple):
     statuses: Sequence[tuple[str, PaymentState]] = ()
 
 
-class Payment(NamedTuple):
-    """What a provider has done for one step. `step` is "" if the reference is cut off."""
-
-    service: str
-    identity: str
-    step: str
-    state: PaymentState
-    # As the file has it; "" without such a column.
-    amount: str
-    # The file and line of its first row.
-    source: str
-    # Whether its only successful rows have negative amounts, which fits a payout as well.
-    is_outgoing: bool = False
-    # Whether the provider has accepted the call, and has neither completed nor declined it.
-    is_accepted: bool = False
-
-    @property
-    def reference(self) -> str:
-        return f"{self.identity}-{self.step}" if self.step else self.identity
-
-
 class FileSummary(NamedTuple):
     service: str
     path: str
@@ -123,17 +85,6 @@ class PaymentExport(NamedTuple):
     payments: list[Payment]
 
 
-class _Entry(NamedTuple):
-    """One row. The sizes are None if the file has no amounts."""
-
-    payment: Payment
-    status: str
-    paid: Decimal | None
-    refunded: Decimal | None
-    header: tuple[str, ...]
-    cells: tuple[str, ...]
-
-
 def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExport:
     """Read all files, and combine the rows of each reference.
 
@@ -141,7 +92,7 @@ def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExpor
         DefiniteError: E_INVALID_INPUT, naming the file and the cause.
     """
     summaries = []
-    by_reference = defaultdict[tuple[str, str], list[_Entry]](list)
+    by_reference = defaultdict[tuple[str, str], list[PaymentRow]](list)
     for file in files:
         summary, entries = _read_file(file, form)
         summaries.append(summary)
@@ -151,10 +102,12 @@ def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExpor
     for _, name in form.columns:
         if plain_name(name) not in used:
             raise invalid_input(f"--column: no file has the column {name!r}")
-    return PaymentExport(summaries, [_combined(found) for found in by_reference.values()])
+    return PaymentExport(summaries, [combined(found) for found in by_reference.values()])
 
 
-def _read_file(file: ExportFile, form: ExportFormat) -> tuple[FileSummary, dict[str, list[_Entry]]]:
+def _read_file(
+    file: ExportFile, form: ExportFormat
+) -> tuple[FileSummary, dict[str, list[PaymentRow]]]:
     try:
         with open_table(file.path, form.table, partial(_is_header, form)) as table:
             return _FileReader(file, form, table).read()
@@ -173,18 +126,18 @@ class _FileReader:
     def __init__(self, file: ExportFile, form: ExportFormat, table: Table) -> None:
         self._file = file
         self._table = table
-        self._states = {
-            plain_name(word): state for state, words in USUAL_STATUSES.items() for word in words
-        }
-        self._states |= {plain_name(word): state for word, state in form.statuses}
+        explained = {plain_name(word): state for word, state in form.statuses}
+        self._states = {**USUAL_MEANINGS, **explained}
         self._positions = dict(_find_columns(table.header, form))
         self._require(Column.REFERENCE)
         # The meaning of an empty status also covers a file without that column.
         if "" not in self._states:
             self._require(Column.STATUS)
+        self._signs = RefundSigns(table.header.cells, set(self._positions.values()))
+        self._lists_movements = is_type(self._cell(table.header, Column.STATUS))
 
-    def read(self) -> tuple[FileSummary, dict[str, list[_Entry]]]:
-        entries = defaultdict[str, list[_Entry]](list)
+    def read(self) -> tuple[FileSummary, dict[str, list[PaymentRow]]]:
+        entries = defaultdict[str, list[PaymentRow]](list)
         unknown: dict[str, int] = {}
         count = 0
         without_reference = 0
@@ -195,7 +148,7 @@ class _FileReader:
             if found is None:
                 without_reference += 1
             elif plain_name(status) in self._states:
-                entry = self._entry(row, found, status)
+                entry = self._payment_row(row, found, status)
                 entries[entry.payment.reference].append(entry)
             else:
                 unknown.setdefault(status, row.line)
@@ -236,35 +189,31 @@ class _FileReader:
             raise TableError(f"line {row.line} has several references: keep the right one")
         return next(iter(whole or found), None)
 
-    def _entry(self, row: TableRow, reference: re.Match[str], status: str) -> _Entry:
-        state = self._states[plain_name(status)]
-        amount = self._number(row, Column.AMOUNT)
-        refunded = self._number(row, Column.REFUNDED)
-        is_negative = amount is not None and amount < 0
-        has_refund = reference["rollback"] or refunded
-        is_outgoing = state is PaymentState.PAID and is_negative and not has_refund
-        paid = None
-        if state is PaymentState.PAID and (is_negative or has_refund):
-            state = PaymentState.REFUNDED
-        if amount is not None and (refunded or state is PaymentState.PAID):
-            paid = abs(amount)
-        if amount is not None and state is PaymentState.REFUNDED and not refunded:
-            refunded = amount
-        # Banks write references in capitals, which the name of a step never has.
-        step = (reference["step"] or "").lower()
-        payment = Payment(
-            self._file.service,
-            reference["identity"].lower(),
-            step,
-            state if step else PaymentState.UNCLEAR,
-            self._cell(row, Column.AMOUNT),
-            f"{self._file.path.name}, line {row.line}",
-            is_outgoing=is_outgoing,
-            is_accepted=plain_name(status) in map(plain_name, _ACCEPTANCES),
+    def _payment_row(self, row: TableRow, reference: re.Match[str], status: str) -> PaymentRow:
+        word = plain_name(status)
+        meaning = self._states[word]
+        signs = self._signs.in_row(row.cells)
+        if meaning is not PaymentState.REFUNDED:
+            signs |= sign_of_word(status)
+        return PaymentRow(
+            Payment(
+                self._file.service,
+                reference["identity"].lower(),
+                # Banks write references in capitals, which the name of a step never has.
+                (reference["step"] or "").lower(),
+                meaning,
+                self._cell(row, Column.AMOUNT),
+                f"{self._file.path.name}, line {row.line}",
+            ),
+            word,
+            amount=self._number(row, Column.AMOUNT),
+            refunded=self._number(row, Column.REFUNDED),
+            signs=signs,
+            is_rollback=bool(reference["rollback"]),
+            is_movement=self._lists_movements,
+            header=tuple(self._table.header.cells),
+            cells=tuple(row.cells),
         )
-        refunded = abs(refunded) if refunded else None
-        header = tuple(self._table.header.cells)
-        return _Entry(payment, plain_name(status), paid, refunded, header, tuple(row.cells))
 
     def _cell(self, row: TableRow, column: Column) -> str:
         return row.cells[self._positions[column]].strip() if column in self._positions else ""
@@ -298,42 +247,6 @@ def _read_number(numbers: Numbers, text: str, line: int) -> Decimal:
     if number is None:
         raise TableError(f"line {line}: {_echo(text)!r} is not an amount, such as -12.50")
     return number
-
-
-def _combined(entries: Sequence[_Entry]) -> Payment:
-    first = next((one for one in entries if one.paid is not None), entries[0]).payment
-    state = _state_of(entries)
-    payments = [entry.payment for entry in entries]
-    moves = [one for one in payments if one.state is not PaymentState.UNPAID]
-    return first._replace(
-        state=state,
-        is_outgoing=state is PaymentState.REFUNDED and all(one.is_outgoing for one in moves),
-        is_accepted=state is PaymentState.UNPAID and all(one.is_accepted for one in payments),
-    )
-
-
-def _state_of(entries: Sequence[_Entry]) -> PaymentState:
-    states = {entry.payment.state for entry in entries}
-    # A captured payment cannot be voided, so that row may be a refund that was called off.
-    is_contradictory = PaymentState.PAID in states and any(one.status in _VOIDS for one in entries)
-    if PaymentState.UNCLEAR in states or is_contradictory or _is_paid_twice(entries):
-        return PaymentState.UNCLEAR
-    if PaymentState.REFUNDED in states:
-        # Some providers list each stage of one refund, so the amounts cannot be added up.
-        refunded = max((one.refunded for one in entries if one.refunded), default=None)
-        paid = max((one.paid for one in entries if one.paid), default=None)
-        is_partial = refunded is not None and paid is not None and refunded < paid
-        return PaymentState.UNCLEAR if is_partial else PaymentState.REFUNDED
-    return PaymentState.PAID if PaymentState.PAID in states else PaymentState.UNPAID
-
-
-def _is_paid_twice(rows: Iterable[_Entry]) -> bool:
-    """The second row may also be a refund, as only an unknown column or its file's title says.
-
-    The stages of one payment have different statuses, in files with the same columns.
-    """
-    paid = {row.cells: row for row in rows if row.payment.state is PaymentState.PAID}.values()
-    return len({row.status for row in paid}) < len(paid) or len({row.header for row in paid}) > 1
 
 
 def _unknown_statuses(lines: Mapping[str, int]) -> TableError:

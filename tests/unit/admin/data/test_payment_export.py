@@ -3,13 +3,8 @@
 import pytest
 
 from raytx import DefiniteError
-from raytx.admin.data.payment_export import (
-    Column,
-    ExportFile,
-    ExportFormat,
-    PaymentState,
-    read_export,
-)
+from raytx.admin.data.payment_export import Column, ExportFile, ExportFormat, read_export
+from raytx.admin.data.payment_rows import PaymentState
 
 A = f"{'a' * 32}-charge"
 B = f"{'b' * 32}-charge.2.r1"
@@ -87,6 +82,63 @@ def test_refunds_may_be_in_a_second_file_and_files_may_overlap(read):
 )
 def test_a_successful_row_in_a_second_file_may_be_a_refund(read, second, state):
     assert read(f"id,Description,Status\nch_1,{A},Settled\n", second) == {A: state}
+
+
+@pytest.mark.parametrize(
+    ("text", "state"),
+    [
+        ("Status,Amount,Refunded Amount\nPaid,30,0", "paid"),
+        ("Status,Amount,Refunded Amount\nPaid,30,30", "refunded"),
+        ("Status,Amount,Refunded Amount\nPaid,30,5", "unclear"),
+        ("Status,Amount Refunded\nPaid,5", "unclear"),
+        ("Status,Amount,Total refunds\nPaid,30,0.00 EUR", "paid"),
+        ("Status,Amount,Total refunds\nPaid,30,5.00 EUR", "unclear"),
+        ("Status,Amount,Total refunds\nRefunded,30,5.00", "unclear"),
+        ("Status,isReversed\nPaid,false", "paid"),
+        ("Status,isReversed\nPaid,true", "unclear"),
+        ("Status,Charge-back Amount\nPaid,-30", "unclear"),
+        ("Status,TransactionType\nSettled,credit", "unclear"),
+        ("Status,Kind\nSettled,PAYMENT_REVERSAL", "unclear"),
+        ("Status,Card Type\nSettled,credit", "paid"),
+        ("Status,Type,Amount\nCompleted,Payment,30\nCompleted,Chargeback,-30", "unclear"),
+    ],
+)
+def test_no_sign_of_a_refund_is_ignored(read, text, state):
+    header, *rows = text.splitlines()
+    lines = [f"Description,{header}", *(f"{A},{row}" for row in rows), ""]
+    assert read("\n".join(lines)) == {A: state}
+
+
+@pytest.mark.parametrize(
+    ("rows", "state"),
+    [
+        (["Booked,30"], "paid"),
+        (["Booked,30", "Settled,30"], "unclear"),
+        (["Booked,30", "Authorised,30"], "unclear"),
+        (["Booked,30", "Booked,-30"], "refunded"),
+        (["Booked,30", "Booked,-5"], "unclear"),
+        (["Settled,30", "Returned,30"], "unclear"),
+        (["Settled,30", "Returned,-30"], "refunded"),
+        (["Settled,30", "Lapsed,30"], "unclear"),
+        (["Credited,30"], "unclear"),
+        (["Paid,30", "Completed,30"], "unclear"),
+        (["Settled,", "Refunded,"], "unclear"),
+        (["Settled,30", "Refunded,"], "unclear"),
+        (["Refunded,-5"], "unclear"),
+        (["Refunded,30", "Completed,-30"], "refunded"),
+        (["Refunded,30", "Completed,-5"], "unclear"),
+    ],
+)
+def test_rows_are_combined_only_by_their_signs_or_as_known_stages(read, rows, state):
+    words = {"Booked": "paid", "Credited": "paid", "Returned": "refunded", "Lapsed": "unpaid"}
+    form = ExportFormat(statuses=[(word, PaymentState(one)) for word, one in words.items()])
+    text = "".join(("Reference,Status,Amount\n", *(f"{A},{row}\n" for row in rows)))
+    assert read(text, form=form) == {A: state}
+
+
+@pytest.mark.parametrize("before", ["1042", "Invoice", "order_", "#7 "])
+def test_text_may_touch_the_beginning_of_a_reference(read, before):
+    assert read(f"Description,Status\n{before}{A},Paid\n") == {A: "paid"}
 
 
 def test_a_bank_may_write_a_reference_in_capitals(read):

@@ -1,0 +1,68 @@
+"""Notices the cells of an export that speak of money going back to the customer.
+
+These are heuristics, so a sign may only make an order unclear.
+"""
+
+import re
+from collections.abc import Container, Sequence
+from enum import Flag, auto
+from typing import Final
+
+from raytx.tables.table import plain_name
+
+
+class Sign(Flag):
+    NONE = 0
+    # A refund or a credit, which an amount in the same row may account for.
+    REFUND = auto()
+    # A reversal, chargeback or dispute, which does not show that the order has aborted.
+    REVERSAL = auto()
+
+
+# These patterns match plain names, which have neither spaces nor capitals.
+_REVERSAL: Final = re.compile(r"revers|charged?back|dispute")
+_CREDIT: Final = re.compile(r"credit(?!card)")
+_TYPE: Final = re.compile(r"type|category|kind|event|action$")
+_STATUS: Final = re.compile(r"status|state$")
+# In a column about the means of payment, "credit" is a kind of card.
+_MEANS: Final = re.compile(r"card|method|instrument|funding|source|account|tender")
+_NOTHING: Final = re.compile(r"|false|no?|none|null|na|([a-z]{3})?0+([a-z]{3})?")
+
+
+class RefundSigns:
+    """Looks through the columns of a file, except for those at the positions in `used`."""
+
+    def __init__(self, header: Sequence[str], used: Container[int]) -> None:
+        names = {at: plain_name(name) for at, name in enumerate(header) if at not in used}
+        self._named = {at: sign for at, name in names.items() if (sign := _sign_of_name(name))}
+        self._types = [
+            at
+            for at, name in names.items()
+            if (is_type(name) or _STATUS.search(name)) and not _MEANS.search(name)
+        ]
+
+    def in_row(self, cells: Sequence[str]) -> Sign:
+        found = Sign.NONE
+        for at, sign in self._named.items():
+            if not _NOTHING.fullmatch(plain_name(cells[at])):
+                found |= sign
+        for at in self._types:
+            found |= sign_of_word(cells[at])
+        return found
+
+
+def is_type(column: str) -> bool:
+    """Whether a column says what kind of movement a row is, rather than how a payment stands."""
+    return _TYPE.search(plain_name(column)) is not None
+
+
+def sign_of_word(word: str) -> Sign:
+    """Judge the value of a type or status."""
+    name = plain_name(word)
+    return _sign_of_name(name) or (Sign.REFUND if _CREDIT.search(name) else Sign.NONE)
+
+
+def _sign_of_name(name: str) -> Sign:
+    if _REVERSAL.search(name):
+        return Sign.REVERSAL
+    return Sign.REFUND if "refund" in name else Sign.NONE
