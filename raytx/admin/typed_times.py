@@ -45,6 +45,20 @@ def parse_time(option: str, text: str | None, *, last: bool = False) -> int | No
     return max(moment.last_ms if last else moment.first_ms, 0)
 
 
+def parse_zoned_time(option: str, text: str) -> int:
+    """Like `parse_time`, but refuse a date or clock time without an offset."""
+    moment = parse_moment(option, text)
+    if not moment.without_zone:
+        return max(moment.first_ms, 0)
+    clock = datetime.fromtimestamp(max(moment.first_ms, 0) // 1_000, UTC).replace(tzinfo=None)
+    raise _invalid_time(
+        option,
+        text,
+        f"has no offset: write {clock.isoformat()}Z for UTC, or {clock.astimezone().isoformat()} "
+        "for the local time of this machine",
+    )
+
+
 def parse_moment(option: str, text: str) -> Moment:
     """Like `parse_time`; the result also says whether the zone was left out."""
     typed = text.strip()

@@ -17,7 +17,7 @@ from raytx.admin.data.payment_export import (
     read_export,
 )
 from raytx.admin.data.payment_rows import PaymentState
-from raytx.admin.typed_times import parse_time
+from raytx.admin.typed_times import parse_zoned_time
 from raytx.errors import invalid_input
 from raytx.tables.cells import DecimalMark
 from raytx.tables.table import TableFormat
@@ -49,7 +49,8 @@ class ExportOptions:
         ),
     ] = None
     since: Annotated[
-        str | None, _option("--since", "TIME", "When the complete exports begin, in UTC.")
+        str | None,
+        _option("--since", "TIME", "When the complete exports begin, with an offset or Z."),
     ] = None
     may_repeat: Annotated[
         list[str] | None,
@@ -124,7 +125,7 @@ class ExportOptions:
             )
         return Statements(
             frozenset(self.complete or ()),
-            parse_time("--since", self.since) or 0,
+            0 if self.since is None else parse_zoned_time("--since", self.since),
             frozenset(self.may_repeat or ()),
             self.caught_up,
         )
