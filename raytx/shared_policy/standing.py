@@ -54,6 +54,14 @@ class Standing(msgspec.Struct, frozen=True, gc=False):
         return self.is_among(ONLY_STARTED)
 
     @property
+    def outwaits_queues(self) -> bool:
+        """Whether it waits for rate limits and turns beyond its deadline.
+
+        An order in doubt cannot abort, so its deadline would only park it again.
+        """
+        return self.is_in_doubt or self.kind is OrderKind.STARTED
+
+    @property
     def gives_up_on_holders(self) -> bool:
         return self.has_caller and not self.outwaits_holders
 

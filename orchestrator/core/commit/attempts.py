@@ -103,7 +103,7 @@ class Attempts:
     def on_queued(self, txn: Transaction, progress: StepProgress, remind_ms: int) -> None:
         """Record that a prepare waits behind other transactions, which is no outage."""
         progress.set_queued(is_queued=True)
-        if not views.standing(txn).has_caller:
+        if views.standing(txn).outwaits_queues:
             self._extend_deadline(txn, progress, remind_ms)
 
     def on_unfinished(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
