@@ -1,7 +1,7 @@
 """Ends a loss that has lost nothing, as after a dump or `pg_upgrade` with everything stopped."""
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raytx.admin.action_results import ActionResult
 from raytx.admin.data.forget import all_matches
@@ -11,6 +11,11 @@ from raytx.admin.operator import IDS_MAX, Operator
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.storage.place import Place
+
+IF_PLANNED_MOVE: Final = (
+    "After a planned move, run `raytx reconcile --nothing-lost` instead, but only if raytx was "
+    "stopped before the data was copied, and has not run on the old data since"
+)
 
 
 class FreedWork(NamedTuple):

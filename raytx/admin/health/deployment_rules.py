@@ -6,6 +6,7 @@ operator closes it. A loss that is only possible is a warning from the start.
 
 from collections.abc import Iterator
 
+from raytx.admin.data.planned_move import IF_PLANNED_MOVE
 from raytx.admin.health.advice import Advice, Severity, problem, warning
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of
@@ -76,7 +77,7 @@ def held_sales(observed: Observed) -> Iterator[Advice]:
         yield problem(
             "sales are held: after a failover or restore, new orders that would call a provider "
             "are refused with E_SALES_HELD, because they may repeat lost ones",
-            "run `raytx reconcile`, which prints the next step",
+            f"run `raytx reconcile`, which prints the next step. {IF_PLANNED_MOVE}",
             disrupts=[LOSS],
         )
 
