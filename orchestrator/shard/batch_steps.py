@@ -148,7 +148,7 @@ class BatchSteps:
         for position, outcome in zip(positions, outcomes, strict=True):
             # The log names no transaction if the batch is no longer open there.
             is_accepted = outcome.status is OutcomeStatus.ACCEPTED
-            if outcome.code == ErrorCode.KEY_CONFLICT:
+            if outcome.code in (ErrorCode.KEY_CONFLICT, ErrorCode.KEY_LOST):
                 step.found.append((position, ErrorCode.KEY_USED))
             elif (is_accepted and outcome.transaction) or outcome.code in _TAKEN:
                 continue

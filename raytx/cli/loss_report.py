@@ -14,6 +14,7 @@ from raytx.admin.data.loss_status import LossStatus
 from raytx.admin.data.lost_payments import ManualEntry, Mismatch
 from raytx.admin.data.payment_export import PaymentExport
 from raytx.admin.data.payment_rows import Payment
+from raytx.admin.data.planned_move import IF_PLANNED_MOVE
 from raytx.admin.data.reconcile import DoubtfulWork, Reconciliation
 from raytx.admin.number_text import plural
 from raytx.admin.transactions.lost_steps import LostStep
@@ -42,6 +43,10 @@ _ANSWERS: Final[Mapping[LossAnswer, str]] = {
 }
 _MISMATCHES: Final[Mapping[Mismatch, str]] = {
     Mismatch.LOST: "with a payment: submit each again before the close, or else enter it by hand",
+    Mismatch.LOST_OR_OLDER: (
+        "lost, or older than the backup: look up the date of each payment. Only an order that was "
+        "paid in the lost window must be submitted again, or entered by hand"
+    ),
     Mismatch.RESOLVED: "resolved with a payment that stands: enter each by hand, or refund it",
     Mismatch.UNFINISHED: "resolved, and booked in your database: check their other steps by hand",
     Mismatch.SURPLUS: "ended without this payment: refund it, unless the provider has since",
@@ -253,7 +258,7 @@ def _checks_text(status: LossStatus) -> Iterator[Text]:
         yield Text(
             complete_commands(
                 "sales are held until raytx has complete exports. To take new orders before that, "
-                "at a risk, run `raytx reconcile --resume-sales`"
+                f"at a risk, run `raytx reconcile --resume-sales`. {IF_PLANNED_MOVE}"
             )
         )
 

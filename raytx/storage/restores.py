@@ -29,6 +29,12 @@ MARKS_SINCE_MS: Final = "marks_since_ms"
 # The meta value with the time at which older data got format 32 or 33, and otherwise 0. Since then,
 # services have noted the calls of their rollbacks too.
 ROLLBACK_NOTES_MS: Final = "rollback_notes_ms"
+# The meta value with the time at which older data got format 32 or 33, even if it had no records,
+# and otherwise 0. Since then, the identities of children have ended with the marks of their keys.
+KEYED_CHILDREN_MS: Final = "keyed_children_ms"
+# The meta value with the time before which transactions may have expired without leaving their
+# identities, as they did before format 32; see `expired_identities`.
+UNNAMED_EXPIRIES_MS: Final = "unnamed_expiries_ms"
 # The meta value with the time of the latest loss after which a release before format 30 has run,
 # and otherwise 0. Such a loss holds up no new work.
 EARLIER_LOSS_MS: Final = "earlier_loss_ms"

@@ -2,6 +2,7 @@
 
 A row has the key's digest, the day on which its transaction began, and the code of its abort. A key
 that is still bound to a transaction may already have a row, so look for that binding first.
+The same table has the `expired_identities`.
 """
 
 import re
@@ -57,7 +58,11 @@ def spent_rows(sql: Sql, ended: Sequence[Columns]) -> dict[str, Columns]:
 
 
 def spent_row(key: str, began_ms: int, code: str) -> Columns:
-    return digest_of_key(key), began_ms // _DAY_MS, code
+    return digest_of_key(key), day_of(began_ms), code
+
+
+def day_of(began_ms: int) -> int:
+    return began_ms // _DAY_MS
 
 
 def needs_row(begun: Begun) -> bool:

@@ -9,16 +9,20 @@ identified by its id, and one from before format 30 by its `former_identity`.
 These functions must never change, or repeated work would get other keys after an upgrade.
 
 The origin of a caller's transaction is the deployment, the key and the input.
-A tick's origin is the deployment, the schedule's name and the tick's time. A child's origin is its
-parent's identity, and the flow and key that were passed to `tx.start`.
+A tick's origin is the deployment, the schedule's name and the tick's time. A child's identity ends
+with the mark of its key, so that a lost child is recognised whichever parent starts it again. A
+child whose key contains its parent's id, a batch, and a child from before data format 32 have only
+their `child_identity`, whose origin is the parent's identity and the arguments of `tx.start`.
 """
 
 import hashlib
+from collections.abc import Iterable
 
 import msgspec
 
 from raytx.wire.ids import ID_LENGTH, began_ms_of, is_id, oldest_id
-from raytx.wire.messages import SubflowCall
+from raytx.wire.messages import Parent, SubflowCall
+from raytx.wire.records import Begun
 from raytx.wire.sends import StartStep
 
 # No time begins with these digits.
@@ -51,6 +55,26 @@ def order_mark(reference: str) -> str:
     return _inherited(identity) if is_id(identity) and is_timeless(identity) else ""
 
 
+def child_mark(reference: str) -> str:
+    """Return the mark of the key of the child to which a reference may belong, or else "".
+
+    Any other identity may end with such digits by chance, but they are then the mark of no key.
+    """
+    identity = reference[:ID_LENGTH]
+    mark = identity[_MARK_LENGTH:]
+    return mark if is_id(identity) and is_marked(mark) else ""
+
+
+def entries_for(references: Iterable[str]) -> list[str]:
+    """Return what the log must list to recognise lost work: orders' marks, and children whole."""
+    found = set()
+    for reference in references:
+        found.add(order_mark(reference))
+        if child_mark(reference):
+            found.add(reference[:ID_LENGTH])
+    return sorted(found - {""})
+
+
 def is_marked(identity: str) -> bool:
     """Whether an identity is, or descends from, a `caller_identity`."""
     return identity.startswith(_MARKED)
@@ -75,6 +99,20 @@ def child_identity(parent_id: str, parent_identity: str, start: StartStep) -> st
     return _identity(
         _inherited(parent_identity), "child", parent_identity, start.flow, key, start.earlier_starts
     )
+
+
+def keyed_identity(derived: str, deployment: str, key: str) -> str:
+    """Identify a child by its key, and keep only the inherited digits of its `child_identity`."""
+    return _inherited(derived).ljust(_MARK_LENGTH, "0") + key_mark(deployment, key)
+
+
+def base_identity(begun: Begun) -> str:
+    """Return the identity from which those of a transaction's subflows and redrives are derived.
+
+    They have room for only one mark. That of a child's own key is the same under every parent.
+    """
+    is_keyed = isinstance(begun.origin, Parent) and begun.origin.former_identity
+    return child_mark(begun.identity) * 2 if is_keyed else begun.identity
 
 
 def redrive_identity(aborted_identity: str) -> str:

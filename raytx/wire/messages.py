@@ -514,6 +514,9 @@ class Parent(Wire, frozen=True, tag="parent"):
     receipt_name: str = ""
     # For a batch, the name of its parent's receipts.
     parent_name: str = ""
+    # Set if `identity` ends with the mark of the child's key, from data format 32 on. It is the
+    # identity that an earlier release would have given the child; see `identities`.
+    former_identity: str = ""
 
     def is_same(self, other: Parent | Tick | Redrive | None) -> bool:
         """Whether the other origin is this step, in whichever trace."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 
 from raytx.definitions.definition import Definition
@@ -19,12 +19,15 @@ from raytx.orchestrator.core.policy.loss_rules import (
     permits,
 )
 from raytx.orchestrator.core.policy.pivots import why_not_instead
+from raytx.orchestrator.core.policy.served_steps import OPEN_END
 from raytx.orchestrator.core.policy.verdicts import ParkOrder
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck
 from raytx.orchestrator.core.recovery.served_requests import may_send
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.wire.records import Staged
+from raytx.wire.step_names import StepKind
 
 
 class LostFlows:
@@ -64,6 +67,8 @@ class LostFlows:
     def _harm_of(self, txn: Transaction, following: Next) -> ParkOrder | None:
         """Look for the rollback of a call that may have committed, or for a call in its place."""
         flow = flow_of(txn)
+        if rivals := self._match_served(txn, following):
+            return loss_rules.on_ambiguous_reference(rivals)
         unseen = set(txn.lost_run.served) - abandoned_steps.reached_by(following, flow)
         for step, is_refused in abandoned_steps.given_up_by(following, flow):
             stays = _must_keep(txn, step.name, is_refused=is_refused, may_be_misnamed=bool(unseen))
@@ -73,6 +78,25 @@ class LostFlows:
         if pivot and unseen and pivot not in txn.lost_run.served:
             return loss_rules.on_doubted_commit(why_not_instead(pivot, unseen))
         return None
+
+    def _match_served(self, txn: Transaction, following: Next) -> list[str]:
+        """Match the finding with the calls so far, and return any that fit the same reference."""
+        if not any(entry.endswith(OPEN_END) for entry in txn.lost_run.finding):
+            return []
+        logged = flow_of(txn).records.stages
+        kept = (stage for stage in logged if stage.at_ms < txn.lost_run.loss_ms)
+        answered = {answer.step for stage in kept for answer in stage.answers}
+        return txn.lost_run.match_open_entries(set(self._calls(logged, following)), answered)
+
+    def _calls(self, logged: list[Staged], following: Next) -> Iterator[str]:
+        """Name the steps at providers that a flow has asked for, including its next move."""
+        new = [following.record] if isinstance(following, Send) and following.record else []
+        for stage in (*logged, *new):
+            for step in stage.steps:
+                if (step.service, step.operation) in self._external or step.kind is StepKind.PIVOT:
+                    yield step.name
+        if isinstance(following, Commit):
+            yield from (one.name for one in following.end.performs if one.kind is not StepKind.SEND)
 
     def _may_repeat(self, txn: Transaction, following: Next) -> bool:
         """Park the flow, and return False, if a served step might get another request."""

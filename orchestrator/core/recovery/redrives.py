@@ -24,7 +24,7 @@ from raytx.orchestrator.core.policy import redrive_rules
 from raytx.orchestrator.core.recovery.operator_actions import problem_of
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.values.added_fields import lost_field
-from raytx.wire.identities import redrive_identity
+from raytx.wire.identities import base_identity, redrive_identity
 from raytx.wire.ids import partition_of
 from raytx.wire.log_messages import AppendResult, AppendStatus
 from raytx.wire.messages import (
@@ -154,7 +154,7 @@ class Redrives:
         """Build the record of the next attempt, or raise the reason for refusing it."""
         origin = Redrive(
             old.transaction,
-            redrive_identity(old.identity),
+            redrive_identity(base_identity(old)),
             act.who,
             act.reason,
             act.include,

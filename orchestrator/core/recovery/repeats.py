@@ -2,14 +2,17 @@
 
 from collections.abc import Collection, Iterable
 
+from msgspec.structs import replace
+
 from raytx.definitions.definition import Definition
 from raytx.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.core.policy import lost_requests
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
-from raytx.wire.identities import caller_identity
+from raytx.wire.batches import BATCH_FLOW
+from raytx.wire.identities import caller_identity, keyed_identity
 from raytx.wire.ids import epoch_of
 from raytx.wire.log_messages import Pauses
-from raytx.wire.messages import SubmitRequest
+from raytx.wire.messages import Parent, Redrive, SubmitRequest, Tick
 from raytx.wire.records import Begun
 from raytx.wire.step_names import OWN_SERVICE
 
@@ -56,6 +59,16 @@ class Repeats:
         if request.origin or request.called_by:
             return ""
         return caller_identity(self.deployment, request.key, fingerprint)
+
+    def origin_of(self, request: SubmitRequest) -> Parent | Tick | Redrive | None:
+        """Identify a child by its key, unless a restore may change that key."""
+        origin = request.origin
+        if not (isinstance(origin, Parent) and origin.identity) or request.flow == BATCH_FLOW:
+            return origin
+        if origin.receipt_name or origin.transaction in request.key:
+            return origin
+        identity = keyed_identity(origin.identity, self.deployment, request.key)
+        return replace(origin, identity=identity, former_identity=origin.identity)
 
     def awaits_close(self, begun: Begun) -> bool:
         return lost_requests.awaits_close(begun, self._receipts.loss_ms)

@@ -10,13 +10,18 @@ from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from raytx.admin.data.loss_advice import if_committed, if_served
 from raytx.admin.data.lost_payments import PaymentComparison, ProviderSteps, family_of
 from raytx.admin.data.payment_rows import Payment, PaymentState
 from raytx.admin.data.reconcile import DoubtfulWork, Reconciliation
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.core.recovery.served_requests import with_confirmation
 from raytx.telemetry.event_log import iso
-from raytx.wire.messages import Tick
+from raytx.wire.identities import base_identity
+from raytx.wire.messages import Parent, Tick
+from raytx.wire.records import StoredTransaction
 from raytx.wire.replacements import plain_name
 
 
@@ -109,7 +114,7 @@ class _Judge:
     def __init__(
         self, comparison: PaymentComparison, steps: ProviderSteps, said: Statements
     ) -> None:
-        self._by_identity = comparison.by_identity
+        self._comparison = comparison
         self._steps = steps
         self._said = said
         # By family, the services of the payments that belong to no transaction in the log.
@@ -119,9 +124,12 @@ class _Judge:
             self._strays[family_of(payment.identity)].add(payment.service)
             if steps.state_of(payment) in (PaymentState.PAID, PaymentState.UNCLEAR):
                 self._paid_strays[family_of(payment.identity)].add(payment.service)
+        self._services_of_paid_strays = set[str]().union(*self._paid_strays.values())
 
     def item(self, work: DoubtfulWork) -> Item:
         payments = self._new_payments(work)
+        if _has_other_references(work, payments):
+            work = _with_other_keys(work)
         if reason := self._why_unknown(work, payments):
             return Item(work, LossAnswer.UNKNOWN, payments, reason=reason)
         paid = [one for one in payments if one.state is PaymentState.PAID]
@@ -142,20 +150,34 @@ class _Judge:
     def _new_payments(self, work: DoubtfulWork) -> list[Payment]:
         """Leave out the calls whose end the restored log has."""
         stored = work.stored
-        found = self._by_identity.get(stored.begun.identity, ())
+        found = self._steps.names.named(stored, self._all_payments(work))
         payments = [one._replace(state=self._steps.state_of(one)) for one in found]
         if work.step:
             own = [one for one in payments if one.step in (work.step, "")]
             garbled = (one for one in payments if _may_be_garbled(one, work))
             return own + [one._replace(state=PaymentState.UNCLEAR) for one in garbled]
-        answered = answers_of(stored)
-        abandoned = stored.flow.abandoned() if stored.flow else {}
         return [
-            one
+            one._replace(state=PaymentState.UNCLEAR)
+            if one.state is PaymentState.REFUNDED and self._may_have_ended(work, one)
+            else one
             for one in payments
-            if one.step not in abandoned
-            and not (one.step in answered and self._steps.ends_with_answer(one))
+            if not self._has_ended(stored, one)
         ]
+
+    def _all_payments(self, work: DoubtfulWork) -> Sequence[Payment]:
+        return self._comparison.by_transaction.get(work.transaction, ())
+
+    def _has_ended(self, stored: StoredTransaction, payment: Payment) -> bool:
+        if payment.identity != stored.begun.identity:
+            return False
+        if stored.flow and payment.step in stored.flow.abandoned():
+            return True
+        return payment.step in answers_of(stored) and self._steps.ends_with_answer(payment)
+
+    def _may_have_ended(self, work: DoubtfulWork, payment: Payment) -> bool:
+        """Whether the row may be that of an ended call, with more text after the step's name."""
+        fits = self._steps.names.steps_of(work.stored, payment, self._all_payments(work))
+        return any(self._has_ended(work.stored, payment._replace(step=step)) for step in fits)
 
     def _why_unknown(self, work: DoubtfulWork, payments: Sequence[Payment]) -> str:
         if reason := _why_unmatched(work):
@@ -164,7 +186,7 @@ class _Judge:
             return "its rows show neither a plain payment nor a full refund"
         if _has_failed(work) and not work.committed_in:
             return "it was parked again after an answer, as `raytx show` explains"
-        if work.subflow_keys and self._strays[family_of(work.stored.begun.identity)]:
+        if work.subflow_keys and self._strays[family_of(base_identity(work.stored.begun))]:
             return "one of its subflows may have been served"
         unseen = set(work.providers or ()).difference(one.service for one in payments)
         return self._why_incomplete(work, unseen)
@@ -174,15 +196,21 @@ class _Judge:
         needed = set(services) - said.may_repeat
         if missing := needed - said.complete:
             return f"no export of {min(missing)} is stated to be complete"
-        if needed and work.first_call_ms < said.since_ms:
-            return f"it may have called a provider before --since, at {iso(work.first_call_ms)}"
+        called_ms = work.first_call_ms
+        if _is_new_child(work):
+            # Another parent may have started it at any time in the lost window.
+            called_ms = min(called_ms, self._comparison.lost_ms)
+        if needed and called_ms < said.since_ms:
+            return f"it may have called a provider before --since, at {iso(called_ms)}"
         return ""
 
     def _served(
         self, work: DoubtfulWork, payments: Sequence[Payment], paid: Sequence[Payment]
     ) -> Item:
         reason = self._why_not_repeated(work, payments, paid)
-        steps = [one.step for one in paid]
+        steps = [
+            self._steps.names.finding(work.stored, one, self._all_payments(work)) for one in paid
+        ]
         if not reason and (confirmation := _confirmation(work)):
             finding = with_confirmation(work.stored.served or steps, confirmation)
             return Item(work, LossAnswer.SAME_REQUEST, payments, finding)
@@ -191,6 +219,8 @@ class _Judge:
         exposure = work.exposure
         is_awake = not exposure.is_asleep or exposure.awaits_lost_event
         may_resolve = is_awake and not any(call.must_roll_back for call in exposure.open_calls)
+        if any(self._may_have_ended(work, one) for one in paid):
+            may_resolve = False
         return Item(
             work, LossAnswer.RESOLVE if may_resolve else LossAnswer.UNKNOWN, payments, (), reason
         )
@@ -198,6 +228,8 @@ class _Judge:
     def _why_not_repeated(
         self, work: DoubtfulWork, payments: Sequence[Payment], paid: Sequence[Payment]
     ) -> str:
+        if _has_other_references(work, paid):
+            return "its key has paid under another reference"
         flow = work.stored.flow
         logged = {step.name for stage in (flow.stages if flow else ()) for step in stage.steps}
         if any(plain_name(one.step) != one.step and one.step not in logged for one in paid):
@@ -212,13 +244,40 @@ class _Judge:
     def _unserved(self, work: DoubtfulWork, payments: Sequence[Payment]) -> Item:
         begun = work.stored.begun
         family = family_of(begun.identity)
-        if not work.step and self._paid_strays[family].intersection(work.providers or ()):
-            reason = "a payment that no transaction has may be its own, as after a redrive"
-            return Item(work, LossAnswer.UNKNOWN, payments, reason=reason)
+        if not work.step and self._may_own_stray(work):
+            reason = "a payment that no transaction has may be its own, under another reference"
+            return Item(_with_other_keys(work), LossAnswer.UNKNOWN, payments, reason=reason)
         if not work.providers and (self._strays[family] or work.committed_in):
             return Item(work, LossAnswer.ANCESTOR)
         is_run = isinstance(begun.origin, Tick) and not (work.step or work.exposure.is_asleep)
         return Item(work, LossAnswer.RUN_LAST if is_run else LossAnswer.NOT_SERVED, payments)
+
+    def _may_own_stray(self, work: DoubtfulWork) -> bool:
+        """A redrive has other references. Before format 32, so had another parent's child."""
+        begun = work.stored.begun
+        services = self._paid_strays[family_of(begun.identity)].copy()
+        services |= self._paid_strays[family_of(base_identity(begun))]
+        if _is_new_child(work) and self._comparison.predates_keyed_children:
+            services |= self._services_of_paid_strays
+        return not services.isdisjoint(work.providers or ())
+
+
+def _is_new_child(work: DoubtfulWork) -> bool:
+    """Whether a parent has started the work since the loss."""
+    begun = work.stored.begun
+    return isinstance(begun.origin, Parent) and begun.due_ms > 0 and not work.step
+
+
+def _has_other_references(work: DoubtfulWork, payments: Iterable[Payment]) -> bool:
+    return any(one.identity != work.stored.begun.identity for one in payments)
+
+
+def _with_other_keys(work: DoubtfulWork) -> DoubtfulWork:
+    """Withdraw the advice to repeat served calls, which would pay again."""
+    advice = if_served(work.exposure._replace(has_same_keys=False))
+    if work.committed_in:
+        advice = if_committed(advice)
+    return replace(work, if_served=advice, if_steps_known=None, if_same_request=None)
 
 
 def _may_be_garbled(payment: Payment, work: DoubtfulWork) -> bool:

@@ -1,8 +1,10 @@
 """Matches the payments in the providers' exports with the transactions in the log.
 
 A reference begins with the identity of its transaction. Everything that descends from one submit
-or scheduled run is a *family*, whose identities have the same first digits. A payment that no
-transaction has is a *stray*. It belongs to a lost order, unless open work may yet start its owner.
+or scheduled run is a *family*, whose identities have the same first digits. A transaction also owns
+the payments that a child with its key has made under another parent. A payment that no transaction
+has, not even an expired one, is a *stray*. It belongs to a lost order, unless open work may yet
+start its owner.
 """
 
 import time
@@ -16,6 +18,7 @@ import msgspec
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.service import Service
 from raytx.admin.data.forget import all_matches
+from raytx.admin.data.paid_steps import PaidSteps
 from raytx.admin.data.payment_rows import Payment, PaymentState
 from raytx.admin.data.reconcile import Reconciliation
 from raytx.application.app import App
@@ -23,6 +26,7 @@ from raytx.definitions.kept_keys import kept_by_providers
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.wire.identities import child_mark, is_timeless, key_mark
 from raytx.wire.ids import began_ms_of
 from raytx.wire.receipt_names import CLOCK_SKEW_MS
 from raytx.wire.records import Begun, Decided, Decision, StoredTransaction
@@ -38,6 +42,8 @@ class Mismatch(StrEnum):
 
     # No transaction has the payment.
     LOST = "lost"
+    # The same, but its order may also have expired under a release that kept no identities.
+    LOST_OR_OLDER = "lost_or_older"
     # An operator has ended the order, and its payment stands.
     RESOLVED = "resolved"
     # The same, but a database had committed the order, so only its other steps may be missing.
@@ -58,17 +64,21 @@ class ManualEntry(msgspec.Struct, frozen=True):
 
 
 class PaymentComparison(NamedTuple):
-    by_identity: Mapping[str, Sequence[Payment]]
+    by_transaction: Mapping[str, Sequence[Payment]]
     strays: list[Payment]
     # The strays whose money has moved, and whose transactions may yet be started.
     awaited: list[Payment]
     by_hand: list[ManualEntry]
+    # When the lost window began, and whether its references may lack the marks of children's keys.
+    lost_ms: int
+    predates_keyed_children: bool
 
 
 class ProviderSteps:
     """What an app's definitions say about the steps that its providers have served."""
 
     def __init__(self, app: App) -> None:
+        self.names = PaidSteps(app)
         self.keys_kept_ms = kept_by_providers(app.services)
         self._operations = {
             service.name: {name: one for name, one in service.bound.items() if one.asks}
@@ -118,20 +128,20 @@ class PaymentMatcher:
         self._by_identity = defaultdict[str, list[Payment]](list)
         for payment in payments:
             self._by_identity[payment.identity].append(payment)
-        self._transactions: dict[str, str] = {}
+        self._by_child_mark = defaultdict[str, list[str]](list)
+        for identity in filter(child_mark, self._by_identity):
+            self._by_child_mark[child_mark(identity)].append(identity)
+        # The id of the transaction that owns each identity's payments.
+        self._owners: dict[str, str] = {}
         self._read_ms = 0
 
     def compare(self, log: LogReader, found: Reconciliation) -> PaymentComparison:
         for begun in self._new_orders(log):
-            if begun.identity in self._by_identity:
-                self._transactions[begun.identity] = begun.transaction
-        # Without a step, the digits may be any other system's id.
-        strays = [
-            payment
-            for identity, payments in self._by_identity.items()
-            for payment in payments
-            if identity not in self._transactions and payment.step
-        ]
+            self._note_owner(begun, log.deployment)
+        by_transaction = defaultdict[str, list[Payment]](list)
+        for identity, transaction in self._owners.items():
+            by_transaction[transaction] += self._by_identity[identity]
+        strays = self._strays(log)
         families = set(map(family_of, found.open_identities))
         awaited: list[Payment] = []
         lost = defaultdict[str, list[Payment]](list)
@@ -142,9 +152,31 @@ class PaymentMatcher:
                 awaited.append(payment)
             elif state in _STANDING:
                 lost[payment.identity].append(payment)
-        by_hand = [ManualEntry(Mismatch.LOST, payments) for payments in lost.values()]
-        by_hand += self._ended_orders(log)
-        return PaymentComparison(self._by_identity, strays, awaited, by_hand)
+        by_hand = [ManualEntry(_kind_of_loss(log, name), own) for name, own in lost.items()]
+        by_hand += self._ended_orders(log, by_transaction)
+        is_earlier = log.keyed_children_ms is None or self._lost_ms < log.keyed_children_ms
+        return PaymentComparison(
+            by_transaction, strays, awaited, by_hand, self._lost_ms, is_earlier
+        )
+
+    def _note_owner(self, begun: Begun, deployment: str) -> None:
+        if begun.identity in self._by_identity:
+            self._owners[begun.identity] = begun.transaction
+        # A redrive shares its key with the attempts before it, whose payments are not its own.
+        if self._by_child_mark and not begun.redrive_of:
+            for identity in self._by_child_mark.get(key_mark(deployment, begun.key), ()):
+                self._owners[identity] = begun.transaction
+
+    def _strays(self, log: LogReader) -> list[Payment]:
+        unknown = [identity for identity in self._by_identity if identity not in self._owners]
+        expired = log.expired_identities(unknown)
+        # Without a step, the digits may be any other system's id.
+        return [
+            payment
+            for identity in unknown
+            for payment in self._by_identity[identity]
+            if payment.step and identity not in expired
+        ]
 
     def _new_orders(self, log: LogReader) -> Iterator[Begun]:
         since_ms = self._read_ms - CLOCK_SKEW_MS
@@ -158,22 +190,27 @@ class PaymentMatcher:
             for first in range(0, len(ids), _PAGE_ROWS):
                 yield from log.begun(ids[first : first + _PAGE_ROWS])
 
-    def _ended_orders(self, log: LogReader) -> Iterator[ManualEntry]:
+    def _ended_orders(
+        self, log: LogReader, by_transaction: Mapping[str, Sequence[Payment]]
+    ) -> Iterator[ManualEntry]:
         """An order that had ended before the loss has seen all its calls."""
-        ids = list(self._transactions.values())
+        ids = list(by_transaction)
         for first in range(0, len(ids), _PAGE_ROWS):
             for stored in log.load([], ids[first : first + _PAGE_ROWS]):
                 if stored.decided is not None and stored.decided.at_ms > self._lost_ms:
-                    yield from self._mismatches(stored, stored.decided)
+                    payments = by_transaction[stored.begun.transaction]
+                    yield from self._mismatches(stored, stored.decided, payments)
 
-    def _mismatches(self, stored: StoredTransaction, decided: Decided) -> Iterator[ManualEntry]:
+    def _mismatches(
+        self, stored: StoredTransaction, decided: Decided, payments: Sequence[Payment]
+    ) -> Iterator[ManualEntry]:
         begun = stored.begun
         found = defaultdict[Mismatch, list[Payment]](list)
-        for payment in self._by_identity[begun.identity]:
+        for payment in self._steps.names.named(stored, payments):
             if mismatch := self._mismatch_of(stored, decided, payment):
                 found[mismatch].append(payment)
-        for mismatch, payments in found.items():
-            yield ManualEntry(mismatch, payments, begun.key, begun.transaction)
+        for mismatch, own in found.items():
+            yield ManualEntry(mismatch, own, begun.key, begun.transaction)
 
     def _mismatch_of(
         self, stored: StoredTransaction, decided: Decided, payment: Payment
@@ -184,7 +221,8 @@ class PaymentMatcher:
             mismatch = Mismatch.UNFINISHED if is_booked else Mismatch.RESOLVED
             return mismatch if state in _STANDING else None
         is_recorded = payment.step in answers_of(stored) and self._steps.is_performed(payment)
-        if is_recorded or _commits(decided, payment.step):
+        is_own = payment.identity == stored.begun.identity
+        if is_own and (is_recorded or _commits(decided, payment.step)):
             return Mismatch.UNPAID if state is PaymentState.REFUNDED else None
         return Mismatch.SURPLUS if state is PaymentState.PAID else None
 
@@ -192,6 +230,12 @@ class PaymentMatcher:
 def family_of(identity: str) -> int:
     """Return the first digits, which all descendants of a transaction keep; see `identities`."""
     return began_ms_of(identity)
+
+
+def _kind_of_loss(log: LogReader, identity: str) -> Mismatch:
+    """Only the descendants of a scheduled run show how early they may have begun."""
+    earliest_ms = 0 if is_timeless(identity) else began_ms_of(identity)
+    return Mismatch.LOST_OR_OLDER if earliest_ms < log.unnamed_expiries_ms else Mismatch.LOST
 
 
 def _acts_at_once(operation: Operation) -> bool:

@@ -179,7 +179,7 @@ def _is_undone(rows: Sequence[PaymentRow]) -> bool:
         return True
     paid = max((abs(row.amount) for row in payments if row.amount), default=None)
     # Some providers list each stage of one refund, so the amounts cannot be added up.
-    refunded = max(abs(row.refunded or row.amount or 0) for row in refunds)
+    refunded = max(abs(row.refunded or row.amount or Decimal(0)) for row in refunds)
     if paid is None or not refunded:
         # Only raytx sends such a key, and only to undo the whole step.
         return all(row.is_rollback for row in refunds)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Sequence
 from itertools import starmap
 from typing import Final
 
+from raytx.storage.expired_identities import identity_rows
 from raytx.storage.log_rows import (
     BUCKET_DIGITS,
     CHILD_LINKS,
@@ -45,6 +46,9 @@ FROM unnest(?::text[], ?::bytea[], ?::bigint[], ?::text[]) spent (txn, digest, d
 WHERE spent.txn = (SELECT txn FROM keys{} k WHERE k.digest = spent.digest LIMIT 1)
 ON CONFLICT (digest) DO UPDATE SET day = excluded.day, code = excluded.code
 WHERE (old.day, old.code) <> (excluded.day, excluded.code)"""
+_KEEP_IDENTITIES: Final = """
+INSERT INTO raytx_spent_keys SELECT identity, day, ''
+FROM unnest(?::bytea[], ?::bigint[]) expired (identity, day) ON CONFLICT DO NOTHING"""
 
 
 class LogPurge:
@@ -170,6 +174,9 @@ def _spend_keys(connection: PostgresConnection, partition: Partition, ended: Row
         digests, days, codes = zip(*spent.values(), strict=True)
         columns = ("text", list(spent)), ("bytea", digests), ("bigint", days), ("text", codes)
         connection.rows(_SPEND.format(partition.suffix), list(starmap(array, columns)))
+    if expired := identity_rows(connection, [txn for txn, *_ in ended]):
+        identities, days = zip(*expired, strict=True)
+        connection.rows(_KEEP_IDENTITIES, [array("bytea", identities), array("bigint", days)])
 
 
 def _forget_terms(connection: PostgresConnection, first: str, last: str) -> None:

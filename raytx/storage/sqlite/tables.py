@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from raytx.errors import DefiniteError
 from raytx.storage.contents import CHUNK_ROWS, chunks_of, meta_of
 from raytx.storage.erasure import Rewrites
+from raytx.storage.expired_identities import identity_rows
 from raytx.storage.log_rows import (
     AFTER_HEX,
     BUCKET_DIGITS,
@@ -87,6 +88,7 @@ SPEND_KEY: Final = (
     "REPLACE INTO raytx_spent_keys SELECT digest, ?2, ?3 FROM keys WHERE digest = ?1 "
     "AND begun_sequence = (SELECT begun_sequence FROM transactions WHERE txn = ?4)"
 )
+KEEP_IDENTITY: Final = "REPLACE INTO raytx_spent_keys VALUES (?, ?, '')"
 _START: Final[tuple[str, str]] = ("", "")
 _END: Final[tuple[str, str]] = (AFTER_HEX, "")
 
@@ -365,6 +367,7 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         kept += [(sequence,) for sequence in other_sequences(self.sql, passed) if sequence < base]
         self._note_expired_commits([txn for txn, *_ in rows])
         self._execute(SPEND_KEY, keys_to_spend(self.sql, [txn for txn, *_ in rows]))
+        self._execute(KEEP_IDENTITY, identity_rows(self.sql, [txn for txn, *_ in rows]))
         self._execute("DELETE FROM records WHERE sequence = ?", kept)
         for table in ("transactions", "parkings", "flow_records", "resolutions", "raytx_labels"):
             self._execute(f"DELETE FROM {table} WHERE txn = ?", forgotten)

@@ -371,7 +371,7 @@ def test_an_export_lists_the_lost_orders_even_after_the_close(billing):
         (["{id}-send,Completed,-30.00", "{id}-send,Refunded,30.00"], "unknown"),
         (["{id}-send,Received,-30.00"], "unknown"),
         (["{id}-se,Completed,30.00"], "unknown"),
-        (["{id}-send_1042,Completed,30.00"], "unknown"),
+        (["{id}-send_1042,Completed,30.00"], "step_done"),
     ],
 )
 def test_a_payout_is_sent_again_or_skipped_only_if_its_rows_are_plain(billing, rows, answer):
@@ -466,6 +466,9 @@ def test_sales_resume_early_on_the_record_and_the_export_then_shows_the_damage(b
         ("--payments missing.csv", "write SERVICE=FILE"),
         ("--payments cards=missing.csv", "No such file"),
         ("--payments cards=a.csv --complete cards", "--complete and --since together"),
+        ("--payments cards=a.csv --complete cards --since 2026-03-01", "2026-03-01T00:00:00Z"),
+        ("--payments cards=a.csv --complete cards --since 2026-03-01T09:30", "T09:30:00Z"),
+        ("--payments cards=a.csv --complete cards --since yesterday", "has no offset"),
         ("--complete mail --since 1h", "--payments mail=FILE"),
         ("--may-repeat post", "'post' calls no provider"),
         ("--payments cards=a.csv --column price=Total", "'price' is not one of"),

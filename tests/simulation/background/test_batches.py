@@ -13,7 +13,7 @@ from raytx.application import batch_flow
 from raytx.definitions.batch import Batch, ChildPositions
 from raytx.orchestrator.shard import batch_steps
 from raytx.testing import Simulator, Workload, given
-from raytx.wire.identities import child_identity
+from raytx.wire.identities import child_identity, child_mark
 from raytx.wire.sends import StartStep
 from simulation.clean_runs import run_clean
 
@@ -179,7 +179,10 @@ def test_a_child_has_the_identity_that_tx_start_would_give_it() -> None:
     begun = {one.begun.key: one.begun for one in batch_of(JOBS).run()._stored.values()}
     parent = begun["parent"]
     start = StartStep("a", "work", b"")
-    assert begun["a"].identity == child_identity(parent.transaction, parent.identity, start)
+    derived = child_identity(parent.transaction, parent.identity, start)
+    assert begun["a"].origin.former_identity == derived
+    assert begun["a"].identity[:16] == derived[:16]
+    assert child_mark(begun["a"].identity)
 
 
 class Plain(BaseModel):

@@ -13,7 +13,7 @@ from raytx.deploy.check import release_check
 from raytx.deploy.check.migration_check import MigrationTrials
 from raytx.deploy.check.replay_check import FlowReplay
 from raytx.deploy.reloads.handover import Handover
-from raytx.orchestrator.shard import relay
+from raytx.orchestrator.core.recovery import repeats
 from raytx.orchestrator.transaction_log.lost_orders import LostOrders
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.runtime.gate import Gate
@@ -145,12 +145,12 @@ def test_a_bug_after_a_restore_is_found(owner, name, wrong, sign) -> None:
 
 @pytest.mark.parametrize(("flow", "shards"), [("renew", 1), ("delegate", 2)])
 def test_a_repeat_of_a_listed_order_that_runs_is_found(flow, shards) -> None:
-    bug = patch.object(LostOrders, "identity_of_lost_run", lambda *_: "")
+    bug = patch.object(LostOrders, "is_listed", lambda *_: False)
     options = {"restore_after_ms": 1_000, "shards": shards, "transactions": 3, "spread_ms": 3_000}
     assert_found(bug, flow, RESTORE | options, "is sent again unchecked")
 
 
 def test_a_child_whose_keys_change_in_a_restore_is_found() -> None:
     identities = (f"{number:032x}" for number in range(1 << 32))
-    bug = patch.object(relay, "child_identity", lambda *_: next(identities))
+    bug = patch.object(repeats, "keyed_identity", lambda *_: next(identities))
     assert_found(bug, "renew", RESTORE | {"restore_after_ms": 60_000}, "/next run is charged twice")

@@ -2,7 +2,14 @@
 
 from msgspec.structs import replace
 
-from raytx.wire.identities import child_identity, service_identity, tick_identity
+from raytx.wire.identities import (
+    child_identity,
+    child_mark,
+    key_mark,
+    keyed_identity,
+    service_identity,
+    tick_identity,
+)
 from raytx.wire.ids import began_ms_of, is_id, make_id
 from raytx.wire.sends import StartStep
 
@@ -15,6 +22,13 @@ def test_the_derivation_never_changes():
     assert tick_identity("deployment", "nightly", 5_000) == "0000000013888c383a5a3141e599ae4f"
     assert child_identity(PARENT, PARENT, START) == "0000000013886c8e152165aed079be9b"
     assert service_identity("deployment", "stock") == "c667e77a19e7095af90a0dde9beaefdc"
+
+
+def test_a_child_has_its_ancestors_digits_and_the_mark_of_its_key_under_any_parent():
+    mark = key_mark("deployment", START.key)
+    for parent, digits in (PARENT, "0000000013880000"), ("e" * 32, "e" * 16):
+        identity = keyed_identity(child_identity(OTHER, parent, START), "deployment", START.key)
+        assert (identity, child_mark(f"{identity}-charge")) == (digits + mark, mark)
 
 
 def test_different_work_has_different_identities():

@@ -33,7 +33,7 @@ from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.stores.database_model import Moment
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Signal, Workload
-from raytx.wire.identities import order_mark
+from raytx.wire.identities import entries_for
 from raytx.wire.log_messages import AppendResult, AppendStatus, LostOrdersRequest
 from raytx.wire.messages import ActKind, Kind
 from raytx.wire.records import Act, Begun, Decision, Record, Signalled, StoredTransaction, Woken
@@ -269,7 +269,7 @@ class _Reconciler:
         if not place.losses():
             cluster.plan(LOOK_EVERY_MS, self._list_lost_orders)
             return
-        marks = sorted({order_mark(reference) for reference in self._references} - {""})
+        marks = entries_for(self._references)
         cluster.note("operator", "raytx reconcile --payments")
         statement = self._act_on_loss(ActKind.LIST_LOST_ORDERS)
         cluster.client.list_lost_orders(LostOrdersRequest(marks, keys=[]), statement)

@@ -1,0 +1,212 @@
+"""A recovery pays no invoice twice, commits the paid ones, and lists only those that were lost."""
+
+import pytest
+
+from integration.billing import billing, keys  # noqa: F401 - a fixture
+from integration.recovery_app import approved
+from integration.recovery_rig import await_committed, await_parked, recovery  # noqa: F401
+from polling import WAIT_S, until
+from raytx import TransactionQuery
+
+# ruff: noqa: F811 - the tests take the fixtures
+
+ON_SQLITE = pytest.mark.parametrize("billing", ["sqlite"], indirect=True)
+
+
+def lose_child(recovery, **how):
+    backup = recovery.back_up_empty()
+    with recovery.start() as client:
+        recovery.deliver(client, "first", "ann", **how)
+        await_committed(client, "bill/ann")
+    recovery.billing.restore(backup)
+
+
+@pytest.mark.parametrize("parent", ["deliver", "deliver_all"])
+def test_a_lost_child_keeps_its_reference_under_another_parent(recovery, parent):
+    lose_child(recovery)
+    with recovery.start() as client:
+        recovery.reconcile()
+        recovery.deliver(client, "second", "ann", "bob", parent=parent)
+        await_parked(client, "bill/ann")
+        await_committed(client, "bill/bob")
+        recovery.reconcile("--caught-up")
+        recovery.reconcile("--caught-up", "--same-requests")
+        await_committed(client, "bill/ann")
+    assert recovery.paid() == {"ann": 1, "bob": 1}
+
+
+@ON_SQLITE
+def test_a_child_that_began_before_the_export_was_passed_is_resolved(recovery):
+    lose_child(recovery)
+    with recovery.start() as client:
+        recovery.deliver(client, "second", "ann", "bob")
+        await_parked(client, "bill/ann", "bill/bob")
+        found = recovery.reconcile("--caught-up")
+        await_committed(client, "bill/bob")
+    assert recovery.listed(found) == {"ann": "resolved"}
+    assert recovery.paid() == {"ann": 1, "bob": 1}
+
+
+@ON_SQLITE
+def test_a_lost_child_is_recognised_if_a_caller_submits_its_key(recovery):
+    lose_child(recovery)
+    with recovery.start() as client:
+        recovery.reconcile()
+        client.submit("bill", recovery.input(name="ann"), key="bill/ann")
+        await_parked(client, "bill/ann")
+        assert recovery.listed(recovery.reconcile("--caught-up")) == {"ann": "resolved"}
+    assert recovery.paid() == {"ann": 1}
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("lost_as", ["a subflow", "a submit"])
+def test_a_child_is_unclear_if_its_key_has_paid_in_another_way(recovery, lost_as):
+    backup = recovery.back_up_empty()
+    flow = "bill_in_subflow" if lost_as == "a subflow" else "bill"
+    with recovery.start() as client:
+        if lost_as == "a subflow":
+            recovery.deliver(client, "first", "ann", flow=flow)
+        else:
+            client.submit(flow, recovery.input(name="ann"), key="bill/ann")
+        await_committed(client, "bill/ann")
+    recovery.billing.restore(backup)
+    with recovery.start() as client:
+        recovery.reconcile()
+        recovery.deliver(client, "second", "ann", flow=flow)
+        await_parked(client, "bill/ann")
+        found = recovery.reconcile("--caught-up")
+    assert [one["key"] for one in found["questions"]] == ["bill/ann"]
+    assert recovery.paid() == {"ann": 1}
+
+
+@ON_SQLITE
+def test_after_the_close_no_parent_starts_a_lost_child(recovery):
+    lose_child(recovery)
+    with recovery.start() as client:
+        assert recovery.reconcile("--caught-up", "--close")["closed"]
+        recovery.deliver(client, "second", "ann")
+        await_parked(client, "second")
+        (parent,) = client.transactions(TransactionQuery(parked=True)).answer(WAIT_S)
+        assert [step.code for step in parent.parked_steps] == ["E_KEY_LOST"]
+        recovery.deliver(client, "third", "ann", "bob", parent="deliver_all")
+        until(lambda: keys(client, state="open"), ["second"])
+        await_committed(client, "bill/bob")
+    assert recovery.paid() == {"ann": 1, "bob": 1}
+
+
+def test_orders_that_have_expired_before_the_backup_are_not_listed(recovery):
+    with recovery.start(retention_ms=1_000) as client:
+        recovery.bill(client, "ordered")
+        recovery.deliver(client, "parcel", "started")
+        recovery.deliver(client, "crate", "nested", flow="bill_in_subflow")
+        until(lambda: (len(recovery.paid()), keys(client, state="open")), (3, []))
+    # PostgreSQL deletes whole days.
+    recovery.billing.days_ahead = 3
+    with recovery.start(retention_ms=1_000) as client:
+        until(lambda: keys(client), [])
+        backup = recovery.billing.back_up()
+        recovery.bill(client, "lost")
+    recovery.billing.restore(backup)
+    with recovery.start():
+        assert recovery.listed(recovery.reconcile()) == {"lost": "lost"}
+
+
+@pytest.mark.parametrize(
+    ("flow", "is_submitted"),
+    [("bill_quickly", False), ("bill_quickly", True), ("bill_in_turn", True)],
+)
+@ON_SQLITE
+def test_paid_work_outwaits_its_deadline_in_a_queue(recovery, flow, is_submitted):
+    names = [f"n{number}" for number in range(18)]
+    backup = recovery.back_up_empty()
+    with recovery.start() as client:
+        if is_submitted:
+            for name in names:
+                recovery.bill(client, name, flow)
+        else:
+            recovery.deliver(client, "night", *names, flow=flow)
+        until(lambda: len(keys(client, state="committed", flow=flow)), len(names))
+        expected = keys(client, flow=flow)
+    recovery.billing.restore(backup)
+    with recovery.start() as client:
+        recovery.reconcile()
+        if is_submitted:
+            for name in names:
+                client.submit(flow, recovery.input(name=name), key=name)
+        else:
+            recovery.deliver(client, "night", *names, flow=flow)
+        await_parked(client, *expected)
+        recovery.reconcile("--caught-up")
+        assert recovery.reconcile("--caught-up", "--same-requests")["questions"] == []
+        await_committed(client, *expected)
+    assert recovery.paid() == dict.fromkeys(names, 1)
+
+
+def lose_order(recovery, steps):
+    backup = recovery.back_up_empty()
+    with recovery.start() as client:
+        recovery.bill(client, "ann", steps=steps)
+    recovery.billing.restore(backup)
+
+
+def submit_again(recovery, client, steps):
+    recovery.reconcile()
+    client.submit("bill", recovery.input(name="ann", steps=steps), key="ann")
+    await_parked(client, "ann")
+
+
+@ON_SQLITE
+@pytest.mark.parametrize(
+    ("steps", "text"),
+    [
+        (["charge"], "_1042"),
+        (["charge"], "1042"),
+        (["charge"], ".1042"),
+        (["pay"], "ment"),
+        (["charge_rest"], ""),
+        (["charge", "charge_rest"], ""),
+        (["deposit", "rest"], "_1042"),
+    ],
+)
+def test_text_after_a_reference_is_no_part_of_its_step(recovery, steps, text):
+    lose_order(recovery, steps)
+    with recovery.start() as client:
+        submit_again(recovery, client, steps)
+        found = recovery.reconcile("--caught-up", text=text)
+        assert (found["questions"], found["by_hand"]) == ([], [])
+        await_committed(client, "ann")
+    assert recovery.paid() == {"ann": len(steps)}
+
+
+@ON_SQLITE
+def test_an_order_is_unclear_if_two_of_its_steps_fit_a_row(recovery):
+    steps = ["charge", "charge_rest"]
+    lose_order(recovery, steps)
+    (recovery.books / min(recovery.payments())).unlink()
+    with recovery.start() as client:
+        submit_again(recovery, client, steps)
+        found = recovery.reconcile("--caught-up", text="_1042")
+        assert [one["key"] for one in found["questions"]] == ["ann"]
+
+
+@ON_SQLITE
+def test_text_may_follow_a_step_that_the_backup_has(recovery):
+    with recovery.start() as client:
+        handle = client.submit("bill_and_wait", recovery.input(name="ann"), key="ann")
+        handle.waiting().answer(WAIT_S)
+    recovery.billing.restore(recovery.billing.back_up())
+    with recovery.start() as client:
+        recovery.reconcile("--caught-up", text="_1042")
+        client.signal(approved, True, key="ann").answer(WAIT_S)
+        await_committed(client, "ann")
+        assert recovery.reconcile("--caught-up", text="_1042")["by_hand"] == []
+
+
+@ON_SQLITE
+def test_held_sales_come_with_the_advice_for_a_planned_move(recovery):
+    recovery.billing.restore(recovery.back_up_empty())
+    with recovery.start():
+        for command in "status", "reconcile":
+            text = " ".join(recovery.billing.run(command).output.split())
+            assert "--nothing-lost" in text
+            assert "stopped before" in text
