@@ -123,6 +123,7 @@ nav:
       - reference/telemetry.md
       - reference/web-protocol.md
       - reference/storage.md
+      - reference/recovery.md
       - reference/example-shop.md
       - reference/other-styles.md
       - reference/glossary.md
