@@ -192,6 +192,7 @@ def log_calls(groups) -> dict[str, list[tuple]]:
         "by_key": [*zip(keys)],
         "spent": [*zip([*keys, *model.spent])],
         "spent_keys": [([],), ([*keys, *model.spent],)],
+        "expired_identities": [([],), (ids,)],
         "all_begun": [(3,)],
         "load": [(keys, ids), ([], [])],
         "acts": [(), ("",), (None, 2), (None, -1), *zip(ids)],
