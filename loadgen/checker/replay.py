@@ -142,8 +142,9 @@ def _replay(
 
 
 def _transitions(row: LedgerRow, before: str) -> Iterator[_Transition]:
-    # These states change nothing.
-    if row.state in ("ASKED", "REFUSED", before) or not isinstance(row.request, dict):
+    # These states change nothing, and neither does a tombstone, whose request is empty.
+    is_tombstone = row.state == "ROLLED_BACK" and row.request == b"" and row.result == b""
+    if row.state in ("ASKED", "REFUSED", before) or is_tombstone:
         return
     if before in ("", "ASKED"):
         yield _Transition(row.prepared_ms, last=False, transaction=row.transaction, step=row.step)

@@ -9,7 +9,7 @@ from polling import until
 from raytx import TransactionQuery, connect
 from raytx.cli.main import cli
 from raytx.loadgen.clients.loop import Loop
-from system.loadgen import namesake, visits
+from system.loadgen import namesake, plain_values, visits
 
 
 @pytest.fixture
@@ -76,3 +76,11 @@ def test_an_app_with_the_shops_names_gets_a_report_on_its_children(tmp_path):
         "children in flow pack: 2 aborted (ODD), 2 committed",
         "children in flow remind: 2 still asleep",
     ]
+
+
+def test_a_service_whose_handlers_take_plain_values_is_replayed(tmp_path):
+    workload = f"--workload={plain_values.__name__}:enter"
+    words = ["load", f"--data={tmp_path}/data", workload, "--in-process", "--orders=4", "--json"]
+    result = json.loads(CliRunner().invoke(cli, words, catch_exceptions=False).stdout)
+    assert result["history"]["findings"] == {}
+    assert result["history"]["counts"]["transitions_replayed"] == 4 * 2 + 2 * 5
