@@ -131,8 +131,10 @@ def send(process: ProcessId, number: signal.Signals) -> bool:
 
 def _has_open(pid: int, path: Path) -> bool:
     with suppress(OSError):
+        # The kernel reports the path without links and without "..".
+        real_path = path.resolve()
         for entry in Path(f"/proc/{pid}/fd").iterdir():
             with suppress(OSError):
-                if entry.readlink() == path:
+                if entry.readlink() == real_path:
                     return True
     return False

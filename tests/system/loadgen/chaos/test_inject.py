@@ -91,6 +91,15 @@ def injector_on(data, load):
     return FaultInjector(Targets(data), load, lambda: None, lambda _: None)
 
 
+@pytest.mark.parametrize("spelling", ["project/../data", "link"])
+def test_an_actor_is_found_however_its_directory_is_spelled(tmp_path, spelling):
+    (tmp_path / "data/logs").mkdir(parents=True)
+    (tmp_path / "project").mkdir()
+    (tmp_path / "link").symlink_to("data")
+    with actor(tmp_path / "data", "log") as process:
+        assert Targets(tmp_path / spelling).actor("log") == process
+
+
 def test_an_actor_is_identified_as_the_newest_process_with_its_log_file_open(tmp_path):
     targets = Targets(tmp_path)
     (tmp_path / "logs").mkdir()
