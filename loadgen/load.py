@@ -2,11 +2,11 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import msgspec
 from rich.console import Console
@@ -18,23 +18,37 @@ from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.health.bottleneck import find_bottleneck
 from raytx.client.client import Client
 from raytx.client.connecting import connect
-from raytx.definitions.settings import Settings
+from raytx.definitions.settings import FaultSettings, Settings
 from raytx.deploy.connection.rehearsal import HOW_TO_REHEARSE
 from raytx.errors import RaytxError, config_error
-from raytx.loadgen.borrowed_faults import borrowed_faults
 from raytx.loadgen.capacity_search import find_capacity
-from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
 from raytx.loadgen.checker.check import RECOVERED, Limits, check
 from raytx.loadgen.checker.replay import read_state_before
 from raytx.loadgen.checker.report import CheckReport, verdict
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
+from raytx.loadgen.clients.interrupts import Interrupts
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch
 from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
+from raytx.loadgen.clients.step_retries import StepRetries
 from raytx.loadgen.evidence import Evidence
+from raytx.loadgen.fault_targets import actors_of, check_targets
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
-from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, place
+from raytx.loadgen.place import (
+    END_WAIT_S_MAX,
+    HEAD_START_NS,
+    PlacedOrders,
+    driver_processes,
+    load_seed_data,
+    place,
+)
+from raytx.loadgen.results.fault_results import measure_faults
 from raytx.loadgen.results.summary import Summary, describe_children, explain_open_orders
+from raytx.loadgen.timeline.injector import Injection, Injector
+from raytx.loadgen.timeline.leases import Leases
+from raytx.loadgen.timeline.random_timeline import RandomTimeline
+from raytx.loadgen.timeline.schedule import ScheduledFault
+from raytx.loadgen.timeline.status_samples import sampling_statuses
 from raytx.loadgen.workloads.custom_flow import take_samples
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
@@ -42,7 +56,6 @@ from raytx.patience import stretched
 from raytx.storage.engines import place_at
 from raytx.wire.statuses import ActorStatus, read_statuses
 
-END_WAIT_S_MAX = 30.0
 EARLY_END_WAIT_S_MAX = 5.0
 LINE_EVERY_S: Final = 5.0
 CODES_SHOWN: Final = 3
@@ -50,13 +63,15 @@ CODES_SHOWN: Final = 3
 REPLAY_ROWS_MAX = 5_000
 
 
-def run_load(plan: LoadPlan, console: Console) -> Summary:
+def run_plan(plan: LoadPlan, console: Console) -> Summary:
     """Place the orders of a plan, then audit the stores and check the history.
 
-    A run that ends with an error or an interrupt is also audited and checked. The console shows the
-    result of those checks before the error is raised.
+    After an interrupt, the summary covers the orders so far. A run that ends with an error, or with
+    a second interrupt, is also audited and checked. The console shows the result of those checks
+    before the error is raised.
     """
     plan.check()
+    check_targets(plan)
     bound_ms = plan.capacity_p99_ms
     capacity = None
     # An invalid trace or flow is reported before anything starts.
@@ -65,8 +80,13 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
         if bound_ms is None:
             session.run(plan, prepared)
         else:
-            capacity = find_capacity(plan, bound_ms, session.run, console)
+            with suppress(_SearchInterruptedError):
+                capacity = find_capacity(plan, bound_ms, session.run_step, console)
         return replace(session.conclude(), capacity=capacity)
+
+
+class _SearchInterruptedError(Exception):
+    """Ends a capacity search, whose last step then becomes the result."""
 
 
 class LoadSession:
@@ -76,7 +96,11 @@ class LoadSession:
         self._plan = plan
         self._console = console
         self._evidence = evidence
-        self._chaos: ChaosSummary | None = None
+        self._chaos = None if plan.chaos is None else RandomTimeline.parse(plan.chaos)
+        self._injections: list[Injection] = []
+        self._problems: list[str] = []
+        self._interrupts = Interrupts()
+        self._defers_interrupts = False
         self._is_concluded = False
 
     def __enter__(self) -> Self:
@@ -116,12 +140,13 @@ class LoadSession:
             with driver_processes(plan, prepared.workload.run, files, baskets) as drivers:
                 return self._measure(drivers.place, drivers.statuses())
         load_seed_data(self._client, prepared)
-        with ExitStack() as stack:
-            if plan.chaos is not None:
-                injecting = inject_during_load(plan.chaos, self.deployment, self._console)
-                load, self._chaos = stack.enter_context(injecting)
-                watch = load.watch
-            return self._measure(partial(place, self._client, prepared, watch=watch))
+        return self._measure(partial(place, self._client, prepared, watch=watch))
+
+    def run_step(self, plan: LoadPlan) -> PlacedOrders:
+        placed = self.run(plan)
+        if self._interrupts.has_come():
+            raise _SearchInterruptedError
+        return placed
 
     def conclude(self) -> Summary:
         """Disconnect, then audit the stores and check the history."""
@@ -154,18 +179,24 @@ class LoadSession:
                 "capacity_p99_ms": self._plan.capacity_p99_ms,
                 "embedded": deployment.owned,
                 **({"in_process": True} if deployment.record.is_without_ray else {}),
-                "deployment": deployment.settings.model_dump(mode="json"),
+                "deployment": deployment.settings.model_dump(mode="json")
+                | {"faults": self._faults},
             },
             skipped_returns=placed.skipped,
             unmatched_return_lines=prepared.unmatched_return_lines,
             rows=None if prepared.trace is None else prepared.trace.account(),
             notes=notes,
             limit=self._limit,
-            chaos=self._chaos,
+            ended=placed.ended,
+            step_retries={name: self._retries[name] for name in deployment.app.by_service},
+            timeline=measure_faults(self._injections, placed.ended, deployment.settings.shards),
+            chaos_seed=None if self._chaos is None else self._chaos.seed,
+            problems=self._problems,
+            is_interrupted=self._interrupts.has_come(),
             begin_ns=placed.begin_ns,
             began_at=_local_time(placed.begin_ns).isoformat(timespec="seconds"),
         )
-        self._evidence.is_failure = not summary.ok
+        self._evidence.is_failure = summary.has_findings
         return summary
 
     def _measure(
@@ -178,21 +209,75 @@ class LoadSession:
         total = None if plan.is_timed else self._prepared.workload.orders
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
         before = read_statuses(self.deployment.statuses())
+        self._faults = _faults_on(plan, self.deployment.settings, before)
+        retries = StepRetries(before)
+        self._defer_interrupts()
         began_s = time.monotonic()
-        with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
-            self._placed = place_all(progress=show)
+        with (
+            _shown(self._console, total, meter, self._interrupts) as show,
+            watcher if plan.watch else nullcontext(),
+            self._with_faults(plan, retries) as begin_ns,
+        ):
+            self._placed = place_all(
+                progress=show, begin_ns=begin_ns, is_interrupted=self._interrupts.has_come
+            )
         # Stop measuring only the clients, which are idle by now. The actors' work after the last
         # outcome is still part of an order's cost.
         meter.end_clients()
         took_s = time.monotonic() - began_s
         after = read_statuses(self.deployment.statuses())
-        self._all_ended = self._wait_until_ended(stretched(END_WAIT_S_MAX), began_ms)
+        wait_s = EARLY_END_WAIT_S_MAX if self._interrupts.has_come() else stretched(END_WAIT_S_MAX)
+        self._all_ended = self._wait_until_ended(wait_s, began_ms)
+        retries.read(after)
+        self._retries = retries.by_service()
         self._usage = meter.stop()
         generator_cores = self._usage.cpu_s.get(CLIENT, 0) / took_s / plan.processes
         self._limit = find_bottleneck(before, after, generator_cores)
         for _ in range(self._usage.restarts):
             history.note(RECOVERED)
         return self._placed
+
+    def _defer_interrupts(self) -> None:
+        """From the first order until the session ends, an interrupt must not lose the result."""
+        if not self._defers_interrupts:
+            self._defers_interrupts = True
+            self._files_kept.enter_context(self._interrupts.deferred())
+
+    @contextmanager
+    def _with_faults(self, plan: LoadPlan, retries: StepRetries) -> Iterator[int | None]:
+        """Inject the plan's faults during a block. Yield when its orders must begin, if at all."""
+        if not plan.fault_option:
+            yield None
+            return
+        deployment = self.deployment
+        say = partial(self._console.print, highlight=False, markup=False, soft_wrap=True)
+        timeline = self._timeline(plan)
+        injector = Injector(deployment, timeline, plan.seed, say)
+        leases = Leases(deployment, plan.seeded_faults, timeline)
+        with ExitStack() as stack:
+            stack.enter_context(leases.held())
+            begin_ns = time.perf_counter_ns() + HEAD_START_NS
+            stack.enter_context(leases.renewing(begin_ns))
+            stack.enter_context(injector.running(begin_ns))
+            if plan.needs_processes:
+                readers = (retries.read, injector.note_successors)
+                stack.enter_context(sampling_statuses(deployment, *readers))
+            yield begin_ns
+        # Nobody has asked for the times of random faults, so the load may end before them.
+        may_end_first = self._chaos is not None or self._interrupts.has_come()
+        self._injections = [
+            one
+            for one in injector.injections
+            if one.strikes or not (may_end_first and one.is_cut_short)
+        ]
+        if leases.problem:
+            self._problems.append(f"--fault was off for a part of the run: {leases.problem}")
+
+    def _timeline(self, plan: LoadPlan) -> Sequence[ScheduledFault]:
+        if self._chaos is None:
+            return plan.timeline
+        record = self.deployment.record
+        return self._chaos.draw(actors_of(record.services, record.shards), plan.load_s)
 
     def _actor_statuses(self) -> Sequence[ActorStatus]:
         statuses = read_statuses(self.deployment.statuses())
@@ -237,27 +322,31 @@ class LoadSession:
 def connected(plan: LoadPlan) -> Iterator[Client]:
     """Connect to a running deployment that matches the plan, or start an embedded one."""
     settings = plan.settings()
-    # --chaos needs Ray. Otherwise, RAYTX_IN_PROCESS decides unless --in-process is given.
-    in_process = False if plan.chaos is not None else plan.in_process or None
+    # Kills and freezes need Ray. Otherwise, RAYTX_IN_PROCESS decides unless --in-process is given.
+    in_process = False if plan.needs_processes else plan.in_process or None
     running = place_at(plan.data).running()
     joins = running is not None and running.state != "stopping"
     start_with = None if joins else settings
     with connect(plan.data, app=plan.app, settings=start_with, in_process=in_process) as client:
-        deployment = client.deployment
-        if plan.chaos is not None and deployment.record.is_without_ray:
-            raise config_error(
-                f"--chaos: the deployment on {plan.data} runs in a single process, which the "
-                "faults would kill: choose another directory"
-            )
-        unknown = settings.faults.keys() - deployment.app.by_service.keys()
-        if unknown:
-            raise config_error(f"--fault: the app has no service {', '.join(sorted(unknown))}")
-        if deployment.owned and not joins:
-            yield client
-            return
-        check_attached(plan, deployment.settings)
-        with borrowed_faults(deployment, settings.faults):
-            yield client
+        if joins or not client.deployment.owned:
+            check_attached(plan, client.deployment.settings)
+        yield client
+
+
+def _faults_on(
+    plan: LoadPlan, settings: Settings, statuses: Sequence[ActorStatus]
+) -> dict[str, dict[str, Any]]:
+    """Return the simulated failures of the whole run: the deployment's own, and the plan's."""
+    seeds = {service: {"seed": faults.seed} for service, faults in settings.faults.items()}
+    # The statuses also have the failures that a program has switched since the start.
+    found = {
+        status.role: seeds.get(status.role, {}) | status.faults
+        for status in statuses
+        if status.faults
+    }
+    for service, values in plan.seeded_faults.items():
+        found[service] = found.get(service, {}) | values
+    return {name: FaultSettings.model_validate(one).model_dump() for name, one in found.items()}
 
 
 def _local_time(at_ns: int) -> datetime:
@@ -270,10 +359,10 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
     """Raise E_CONFIG, naming the option, if a running deployment does not fit the plan."""
     place = place_at(plan.data)
     where = f"a deployment already runs on {place.data if place.is_shared else plan.data}"
-    if plan.faults and not running.is_rehearsal:
+    if plan.fault_option and not running.is_rehearsal:
         raise config_error(
-            f"--fault: {where}, and was not started for rehearsals: stop it with raytx down, and "
-            f"{HOW_TO_REHEARSE}"
+            f"{plan.fault_option}: {where}, and was not started for rehearsals: stop it with "
+            f"raytx down, and {HOW_TO_REHEARSE}"
         )
     if plan.shards not in (None, running.shards):
         problem = f"--shards: {where} with {running.shards} shards"
@@ -285,15 +374,21 @@ def check_attached(plan: LoadPlan, running: Settings) -> None:
 
 
 @contextmanager
-def _shown(console: Console, total: int | None, meter: Meter) -> Iterator[Progress]:
+def _shown(
+    console: Console, total: int | None, meter: Meter, interrupts: Interrupts
+) -> Iterator[Progress]:
     """Sample the CPU and show progress, as a bar on a terminal or as periodic lines elsewhere."""
     columns = "orders", BarColumn(), "{task.description}", TimeElapsedColumn()
     bar = ProgressBar(*columns, console=console, disable=not console.is_terminal, transient=True)
     task = bar.add_task("", total=total)
     lined_s = time.monotonic()
+    is_stopping = False
 
     def show(tally: Tally, in_flight: int) -> None:
-        nonlocal lined_s
+        nonlocal lined_s, is_stopping
+        if interrupts.has_come() and not is_stopping:
+            is_stopping = True
+            console.print("interrupted: finishing the result; press Ctrl-C again to discard it")
         done, text = describe(tally, in_flight, total, meter.recovered)
         bar.update(task, completed=done, description=escape(text))
         if not console.is_terminal and time.monotonic() - lined_s >= LINE_EVERY_S:
@@ -318,7 +413,7 @@ def describe(tally: Tally, in_flight: int, total: int | None, recovered: int) ->
     if second is not None:
         p50 = second.percentile_ms(50)
         p99 = second.percentile_ms(99)
-        parts[0] += f": {second.outcomes.total():,}/s"
+        parts[0] += f": {second.outcomes[Answer.COMMITTED]:,} committed/s"
         parts += [] if p50 is None else [f"p50 {p50:,.1f} p99 {p99:,.1f} ms"]
     codes = ", ".join(
         f"{code} {number:,}" for code, number in counts.aborted_by_code.most_common(CODES_SHOWN)

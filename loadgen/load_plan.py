@@ -1,7 +1,7 @@
 """The options of one run of the load generator, and the transactions that they produce."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from decimal import Decimal
 from functools import lru_cache
 from pathlib import Path
@@ -17,10 +17,11 @@ from raytx.definitions.settings import Settings, Transport, make_settings
 from raytx.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.deploy.connection.attachment import app_path_at
 from raytx.errors import config_error, invalid_input
-from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
-from raytx.loadgen.clients.event_sender import event_bodies
+from raytx.loadgen.clients.event_sender import EventBodies, event_bodies
 from raytx.loadgen.clients.measurements import Times
+from raytx.loadgen.timeline.random_timeline import RandomTimeline
+from raytx.loadgen.timeline.schedule import ScheduledFault, check_timeline
 from raytx.loadgen.workloads.appends import Appends
 from raytx.loadgen.workloads.apps import APPEND, example_app
 from raytx.loadgen.workloads.baskets import Baskets
@@ -31,6 +32,7 @@ from raytx.loadgen.workloads.workload import ShopWorkload, Source, new_run
 from raytx.storage.engines import place_at
 from raytx.tables.table import TableFormat
 from raytx.testing.run_all import CheckPlan, find_flows
+from raytx.values.redaction import redact
 
 # The length of a run that has no --orders, no duration and no --trace.
 ORDERS_DEFAULT: Final = 10_000
@@ -48,6 +50,8 @@ class LoadPlan:
     Attributes:
         arrivals: the arrivals of an open loop. Without them, the loop is closed.
         duration_s: the duration of a closed loop, counted from the end of the warm-up.
+        faults: the simulated failures of the whole run, by service.
+        timeline: the faults of `--at`.
         capacity_p99_ms: if set, search for the highest rate whose p99 is within this bound.
         first_sample: the number of the first example of a user's flow. It is the same in all
             processes.
@@ -61,6 +65,7 @@ class LoadPlan:
     orders: int | None = None
     concurrency: int = 256
     arrivals: Schedule | None = None
+    arrivals_file: Path | None = None
     warm_up_s: float = 0.0
     duration_s: float | None = None
     processes: int = 1
@@ -75,6 +80,8 @@ class LoadPlan:
     skip_bad: bool = False
     table: TableFormat = field(default_factory=TableFormat)
     faults: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    timeline: tuple[ScheduledFault, ...] = ()
+    deadline_ms: int | None = None
     events: tuple[str, ...] = ()
     patience_s: float = 120.0
     history: Path | None = None
@@ -88,14 +95,14 @@ class LoadPlan:
 
     def check(self) -> None:
         """Raise E_INVALID_INPUT, naming the option, if a value is out of range or conflicts."""
-        if self.chaos is not None:
-            # Validate the fault plan with placeholder actors, because the real ones are not known
-            # yet.
-            has_files = not place_at(self.data).is_shared
-            PlanText.parse(self.chaos).plan(["log", "shard-0"], has_files=has_files)
         checks = self._workload_problems, self._stock_problems, self._loop_problems, self._conflicts
         if problems := [problem for check in checks for problem in check()]:
             raise invalid_input(problems[0])
+        if self.faults:
+            make_settings(faults=self.faults)
+        check_timeline(self.timeline, self.load_s, self.faults)
+        if self.chaos is not None:
+            RandomTimeline.parse(self.chaos).span_s(self.load_s)
 
     def _workload_problems(self) -> Iterator[str]:
         is_shop = self.workload in list(OrderProfile)
@@ -144,6 +151,8 @@ class LoadPlan:
             yield f"--warm-up must be from 0 to {limit}; got {self.warm_up_s}"
         if not 0 < self.patience_s <= SECONDS_MAX:
             yield f"--patience must be above 0 and at most {limit}; got {self.patience_s}"
+        if self.deadline_ms is not None and not 0 < self.deadline_ms <= SECONDS_MAX * 1_000:
+            yield f"--deadline must be from 1 ms to {limit}; got {self.deadline_ms} ms"
         if arrivals is not None and arrivals.duration_s <= self.warm_up_s:
             yield (
                 f"--warm-up: all arrivals are within {arrivals.duration_s:g} s, so nothing is "
@@ -161,15 +170,39 @@ class LoadPlan:
             yield f"--concurrency: {self.concurrency} is too low for {remedy}"
         if self.processes > 1 and self.returns:
             yield "--returns needs one process, since returns wait for orders: drop --processes"
-        if self.processes > 1 and self.chaos is not None:
-            yield "--chaos watches the orders of one process only: drop --processes"
-        if self.in_process and self.chaos is not None:
-            yield "--chaos kills the processes of a deployment on Ray: drop --in-process"
+        if self.chaos is not None and self.timeline:
+            yield "--chaos draws a timeline of its own: drop it, or drop --at"
         if self.capacity_p99_ms is not None:
             if self.arrivals is not None or self.orders is not None:
                 yield "--find-capacity chooses rates itself: drop --orders, --rate and --arrivals"
-            if self.chaos is not None or self.trace is not None:
-                yield "--find-capacity needs a steady load: drop --chaos and --trace"
+            if self.chaos is not None or self.trace is not None or self.timeline:
+                yield "--find-capacity needs a steady load: drop --chaos, --at and --trace"
+
+    @property
+    def fault_option(self) -> str:
+        """An option that asks for faults, for messages, or "" if the run has none."""
+        if self.chaos is not None:
+            return "--chaos"
+        if self.timeline:
+            return "--at"
+        return "--fault" if self.faults else ""
+
+    @property
+    def needs_processes(self) -> bool:
+        """Whether the run kills or freezes actors."""
+        kinds = [fault.kind for fault in self.timeline]
+        if self.chaos is not None:
+            kinds += RandomTimeline.parse(self.chaos).faults
+        return any(kind.needs_process for kind in kinds)
+
+    @property
+    def load_s(self) -> float | None:
+        """The time for which orders are placed, including the warm-up, if it is known."""
+        return self.times.duration_s if self.arrivals is None else self.arrivals.duration_s
+
+    @property
+    def seeded_faults(self) -> dict[str, dict[str, Any]]:
+        return {service: {"seed": self.seed, **values} for service, values in self.faults.items()}
 
     @property
     def observed(self) -> frozenset[str]:
@@ -233,14 +266,16 @@ class LoadPlan:
 
     def settings(self) -> Settings:
         """Return the settings of an embedded deployment; raise E_CONFIG for an invalid one."""
-        faults = {service: {"seed": self.seed, **values} for service, values in self.faults.items()}
         wanted = {"shards": self.shards, "transport": self.transport}
         chosen = {name: value for name, value in wanted.items() if value is not None}
-        return make_settings(**place_at(self.data).settings() | chosen, faults=faults)
+        # The faults begin only after the seed data is in, so they are not among the settings.
+        chosen["rehearsal"] = bool(self.fault_option)
+        return make_settings(**place_at(self.data).settings() | chosen)
 
     def to_json(self) -> dict[str, Any]:
         arrivals = self.arrivals
         duration_s = self.duration_s if arrivals is None else arrivals.duration_s - self.warm_up_s
+        table = {name: value for name, value in asdict(self.table).items() if value}
         return {
             "data": str(self.data),
             "app": self.app,
@@ -253,11 +288,15 @@ class LoadPlan:
             "processes": self.processes,
             "capacity_p99_ms": self.capacity_p99_ms,
             "trace": None if self.trace is None else str(self.trace),
+            "arrivals": None if self.arrivals_file is None else str(self.arrivals_file),
+            "table": table or None,
+            "deadline_ms": self.deadline_ms,
+            "at": [str(fault) for fault in self.timeline] or None,
             "lines": None if self.lines is None else list(self.lines),
             "stock_share": None if self.stock_share is None else float(self.stock_share),
             "returns": self.returns,
             "skip_bad": self.skip_bad,
-            "events": [event.partition("=")[0] for event in self.events],
+            "events": [redact(event) for event in self.events],
             "patience_s": self.patience_s,
             "watch": self.watch,
             "history": None if self.history is None else str(self.history),
@@ -279,7 +318,7 @@ class Prepared:
     workload: Source
     trace: Trace | None
     unmatched_return_lines: int | None
-    event_bodies: Mapping[str, Any] = field(default_factory=dict)
+    event_bodies: EventBodies = field(default_factory=dict)
 
 
 def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Prepared:
@@ -310,11 +349,11 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
     )
 
 
-def _event_bodies(plan: LoadPlan) -> dict[str, Any]:
+def _event_bodies(plan: LoadPlan) -> EventBodies:
     if not plan.events:
         return {}
     app, _, name = _flow_of(plan.workload, plan.app)
-    return event_bodies(app.flow_named(name), plan.events)
+    return event_bodies(app, app.flow_named(name), plan.events)
 
 
 def _generated(plan: LoadPlan, run: str) -> Source:

@@ -5,7 +5,7 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing import get_context
@@ -20,8 +20,10 @@ from raytx.deploy.connection.attachment import attach
 from raytx.errors import DefiniteError, IndefiniteError, RaytxError, unreachable_error
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import CLIENT, status_of
+from raytx.loadgen.clients.ended_orders import EndedOrder
 from raytx.loadgen.clients.event_sender import sending_events
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient
+from raytx.loadgen.clients.interrupts import STOP_SIGNALS
 from raytx.loadgen.clients.loop import Port
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_tallies
 from raytx.loadgen.clients.open_loop import OpenLoop
@@ -32,6 +34,8 @@ from raytx.wire.statuses import ActorStatus
 SEED_CONCURRENCY: Final = 8
 READY_S_MAX: Final = 300.0
 END_S_MAX: Final = 3.0
+# How long the transactions of a run may stay open after its last outcome.
+END_WAIT_S_MAX: Final = 30.0
 # The shared start time is this far ahead, so that every process receives it in time.
 HEAD_START_NS: Final = 100_000_000
 
@@ -48,6 +52,7 @@ class PlacedOrders:
     contents: dict[str, int] = field(default_factory=dict)
     orders: int = 0
     begin_ns: int = 0
+    ended: list[EndedOrder] = field(default_factory=list)
 
 
 def load_seed_data(client: Port, prepared: Prepared) -> None:
@@ -63,6 +68,7 @@ def place(
     begin_ns: int | None = None,
     watch: Watch | None = None,
     progress: Progress | None = None,
+    is_interrupted: Callable[[], bool] = lambda: False,
 ) -> PlacedOrders:
     """Place every order, in a closed loop or at the plan's arrival times; see `Loop`."""
     plan = prepared.plan
@@ -70,7 +76,13 @@ def place(
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)
     loop: Callable[..., Driver | OpenLoop]
-    with sending_events(client, prepared.event_bodies) as port:
+    ended: list[EndedOrder] = []
+    client = client.with_deadline(plan.deadline_ms)
+    with ExitStack() as stack:
+        sender = None
+        if prepared.event_bodies:
+            sender = stack.enter_context(sending_events(client, prepared.event_bodies, source.run))
+        port: Port = sender or client
         if plan.arrivals is None:
             loop = partial(Driver, port, feed, concurrency=plan.concurrency)
         else:
@@ -81,10 +93,16 @@ def place(
             orders_are=source.orders_are,
             watch=watch,
             progress=progress,
+            ended=ended,
+            is_interrupted=is_interrupted,
         )
         tally = driver.run()
+        if sender is not None:
+            sender.finish(min(plan.patience_s, END_WAIT_S_MAX), is_interrupted)
     orders = tally.orders.outcomes.total()
-    return PlacedOrders(tally, feed.skipped, source.contents(orders), orders, driver.begin_ns)
+    return PlacedOrders(
+        tally, feed.skipped, source.contents(orders), orders, driver.begin_ns, ended
+    )
 
 
 class _Child(NamedTuple):
@@ -108,14 +126,23 @@ class MultiProcessRun:
     def statuses(self) -> list[ActorStatus]:
         return [status_of(CLIENT, child.name, child.process.pid) for child in self._children]
 
-    def place(self, progress: Progress) -> PlacedOrders:
+    def place(
+        self,
+        progress: Progress,
+        begin_ns: int | None = None,
+        is_interrupted: Callable[[], bool] = lambda: False,
+    ) -> PlacedOrders:
         """Start placing orders in all processes at once, and raise the first error that occurs."""
-        begin_ns = time.perf_counter_ns() + HEAD_START_NS
+        begin_ns = begin_ns or time.perf_counter_ns() + HEAD_START_NS
         for child in self._children:
             child.pipe.send(begin_ns)
         shown: dict[str, tuple[Tally, int]] = {}
         placed: dict[str, PlacedOrders] = {}
+        is_stopping = False
         while left := [child for child in self._children if child.name not in placed]:
+            if is_interrupted() and not is_stopping:
+                is_stopping = True
+                _release(left)
             ready = wait([child.pipe for child in left], timeout=1.0)
             for child in (child for child in left if child.pipe in ready):
                 message = _receive(child)
@@ -160,8 +187,7 @@ def driver_processes(
                 raise unreachable_error(f"{child.name} was not ready within {READY_S_MAX:.0f} s")
             _receive(child)
         yield MultiProcessRun(children)
-        for child in children:
-            child.pipe.send(None)
+        _release(children)
         for child in children:
             child.process.join()
     finally:
@@ -173,6 +199,14 @@ def driver_processes(
             child.process.join(max(0.0, end_s - time.monotonic()))
             child.process.kill()
             child.process.join()
+
+
+def _release(children: Sequence[_Child]) -> None:
+    """Tell processes to stop placing orders, and to exit once they have sent their results."""
+    for child in children:
+        # After an interrupt, the process may have exited already.
+        with suppress(ConnectionError):
+            child.pipe.send(None)
 
 
 def _receive(child: _Child) -> Any:
@@ -195,14 +229,16 @@ def _together(parts: Sequence[PlacedOrders], begin_ns: int) -> PlacedOrders:
         contents,
         sum(part.orders for part in parts),
         begin_ns,
+        [order for part in parts for order in part.ended],
     )
 
 
 def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
     # Ray prints to stdout, which is reserved for the result.
     os.dup2(2, 1)
-    # Ignore Ctrl-C, because the parent gets the same signal and then stops this process.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # The parent gets these signals too, and then stops this process.
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
     try:
         baskets = pipe.recv()
         with (
@@ -214,7 +250,11 @@ def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
             load_seed_data(recorded, prepared)
             pipe.send("ready")
             placed = place(
-                recorded, prepared, begin_ns=pipe.recv(), progress=partial(_send_progress, pipe)
+                recorded,
+                prepared,
+                begin_ns=pipe.recv(),
+                progress=partial(_send_progress, pipe),
+                is_interrupted=pipe.poll,
             )
             writer.flush()
             pipe.send(placed)

@@ -5,7 +5,8 @@ from collections.abc import Iterator, Sequence
 from rich.console import Console
 
 from raytx.errors import config_error, invalid_input
-from raytx.loadgen.load import run_load
+from raytx.loadgen.fault_targets import check_targets
+from raytx.loadgen.load import run_plan
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import LoadResult
 from raytx.loadgen.results.sweep import describe_run
@@ -17,13 +18,15 @@ def run_sweep(plans: Sequence[LoadPlan], console: Console) -> Iterator[LoadResul
     _check(plans)
     for number, plan in enumerate(plans, 1):
         console.print(f"run {number} of {len(plans)}", highlight=False)
-        summary = run_load(plan, console)
+        summary = run_plan(plan, console)
         result = summary.result()
-        rate = f"{result.orders_per_s:,.0f} orders/s, p99 {result.latency_ms['p99']:,.1f} ms"
+        rate = f"{result.committed_per_s:,.0f} committed/s, {result.failed_share:.1%} failed"
         console.print(f"  {describe_run(result)}: {rate}", highlight=False)
-        if not summary.ok:
+        if summary.has_findings:
             console.print(summary.render())
         yield result
+        if result.interrupted:
+            return
 
 
 def _check(plans: Sequence[LoadPlan]) -> None:
@@ -31,6 +34,7 @@ def _check(plans: Sequence[LoadPlan]) -> None:
     first = plans[0]
     for plan in plans:
         plan.check()
+        check_targets(plan)
     if first.history is not None or first.capacity_p99_ms is not None:
         option = "--history" if first.history else "--find-capacity"
         raise invalid_input(f"{option} is for a single run: give one value for each option")

@@ -96,8 +96,6 @@ LOSS_KINDS = SERVER_KINDS | {FaultKind.POWER, FaultKind.BLACKOUT}
 TOTAL = (FaultKind.BLACKOUT, FaultKind.ALL)
 DEPLOYS = (FaultKind.RELOAD, FaultKind.ROLLBACK)
 HEAD = (FaultKind.RAYLET, FaultKind.GCS, FaultKind.KEEPER)
-# The faults that a load driver survives when it runs in the injector's own process.
-ON_ACTORS = (ONE_ACTOR - LOSS_KINDS) | {FaultKind.TOGETHER}
 _OF_REPLICAS = frozenset({FaultKind.FREEZE, FaultKind.CUT, FaultKind.ROLLOUT})
 PLANNED = frozenset(FaultKind) - {
     *_OF_REPLICAS,

@@ -28,6 +28,7 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView
 from raytx.storage.engines import place_at
 from raytx.values.codec import stored_reader
+from raytx.wire.erasure import ERASED_TEXT
 
 
 class StateBefore(NamedTuple):
@@ -142,14 +143,21 @@ def _replay(
 
 
 def _transitions(row: LedgerRow, before: str) -> Iterator[_Transition]:
-    # These states change nothing, and neither does a tombstone, whose request is empty.
-    is_tombstone = row.state == "ROLLED_BACK" and row.request == b"" and row.result == b""
-    if row.state in ("ASKED", "REFUSED", before) or is_tombstone:
+    # These states change nothing.
+    if row.state in ("ASKED", "REFUSED", before) or _is_tombstone(row):
+        return
+    if row.request == ERASED_TEXT:
         return
     if before in ("", "ASKED"):
         yield _Transition(row.prepared_ms, last=False, transaction=row.transaction, step=row.step)
     if row.state not in ("PREPARED", "DONE"):
         yield _Transition(row.finished_ms, last=True, transaction=row.transaction, step=row.step)
+
+
+def _is_tombstone(row: LedgerRow) -> bool:
+    """Whether the row is that of a rollback without a prepare. None is a valid request, too."""
+    is_empty = row.request is None and row.result is None
+    return row.state == "ROLLED_BACK" and is_empty and row.prepared_ms == row.finished_ms
 
 
 class _RowsAhead:

@@ -16,7 +16,7 @@ history.
 import itertools
 import threading
 import time
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
@@ -397,15 +397,26 @@ def _now() -> tuple[int, int]:
 class RecordedClient:
     """A driver's `Port` that records every request and its outcome in the history.
 
-    For the flows in `observed`, the input and the results are recorded too.
+    For the flows in `observed`, the input and the results are recorded too. `deadline_ms` replaces
+    the flows' own deadlines.
     """
 
     def __init__(
-        self, client: Client, history: HistoryWriter, observed: Container[str] = ()
+        self,
+        client: Client,
+        history: HistoryWriter,
+        observed: Container[str] = (),
+        deadline_ms: int | None = None,
     ) -> None:
         self.client = client
         self.history = history
         self._observed = observed
+        self._submit: Callable[..., Handle] = client.submit
+        if deadline_ms is not None:
+            self._submit = partial(client.submit, deadline_ms=deadline_ms)
+
+    def with_deadline(self, deadline_ms: int | None) -> RecordedClient:
+        return RecordedClient(self.client, self.history, self._observed, deadline_ms)
 
     def submit(self, flow: str, data: Any, *, key: str) -> Handle:
         is_checked = isinstance(data, dict) and CHECKED_FIELD in data
@@ -415,7 +426,7 @@ class RecordedClient:
             key, flow=flow, asked=asked, data=data if is_observed else None
         )
         try:
-            handle = self.client.submit(flow, data, key=key)
+            handle = self._submit(flow, data, key=key)
         except RaytxError as error:
             self.history.raised(number, error)
             raise

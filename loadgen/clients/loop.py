@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.client.handle import Outcome
+from raytx.loadgen.clients.ended_orders import EndedOrder
 from raytx.loadgen.clients.measurements import AT_ONCE, NS, Progress, Tally, Times, Watch
 from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work
 
@@ -17,6 +18,8 @@ from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work
 TICK_S: Final = 0.5
 _TICK_NS: Final = int(TICK_S * NS)
 NEVER_NS: Final = 1 << 62
+# After an interrupt, the transactions in flight get this long to end.
+GRACE_NS: Final = 2 * NS
 
 
 class Pending(Protocol):
@@ -46,6 +49,9 @@ class Loop:
     only for the flows in `orders_are`. A subclass that records outcomes on the client's thread must
     hold the lock while doing so. All other methods are called only from the thread that runs the
     loop.
+
+    If `ended` is given, each order is appended to it. The loop ends early once `is_interrupted`
+    returns true.
     """
 
     port: Port
@@ -56,6 +62,8 @@ class Loop:
     orders_are: frozenset[str] = frozenset({PLACE_ORDER})
     watch: Watch | None = None
     progress: Progress | None = None
+    ended: list[EndedOrder] | None = None
+    is_interrupted: Callable[[], bool] | None = None
 
     def __post_init__(self) -> None:
         self.tally = Tally(self.orders_are)
@@ -64,6 +72,9 @@ class Loop:
         self._stop_ns = 0
         self._ended_ns = 0
         self._ticks = 0
+        self._interrupted_ns: int | None = None
+        # The services that caused the aborts that have not been recorded yet, by key.
+        self._blamed: dict[str, str] = {}
         self._flights: dict[int, Flight] = {}
         self._lock = threading.Lock()
         self._wake = threading.Event()
@@ -84,6 +95,8 @@ class Loop:
         self._flights[work.number] = Flight(work.flow, work.key, at_ns)
 
     def _aborted(self, outcome: Outcome) -> Answer:
+        if self.ended is not None:
+            self._blamed[outcome.key] = outcome.service
         if abort_kind(outcome.code, outcome.message) is AbortKind.BUG:
             with self._lock:
                 self.tally.add_bug(outcome.code, outcome.message)
@@ -109,6 +122,15 @@ class Loop:
                     tally.censored += 1
             elif self._warm_ns <= ended_ns <= self._stop_ns:
                 tally.ended_in_window += 1
+                if answer is Answer.COMMITTED:
+                    tally.committed_in_window += 1
+        if self.ended is not None and flight.flow in tally.orders_are:
+            began_s = (flight.began_ns - self.begin_ns) / NS
+            ended_s = (ended_ns - self.begin_ns) / NS
+            service = self._blamed.pop(flight.key, "")
+            self.ended.append(
+                EndedOrder(flight.key, flight.flow, began_s, ended_s, answer, str(code), service)
+            )
         return flight
 
     def _second_at(self, at_ns: int) -> int:
@@ -117,10 +139,19 @@ class Loop:
     def _tick(self) -> bool:
         before = self._ticks
         self._ticks = (time.perf_counter_ns() - self.begin_ns) // _TICK_NS
+        if self._ticks > before:
+            self._notice_interrupt()
         return self._ticks > before
+
+    def _notice_interrupt(self) -> None:
+        if self._interrupted_ns is None and self.is_interrupted and self.is_interrupted():
+            self._interrupted_ns = time.perf_counter_ns()
+            self._stop_ns = min(self._stop_ns, self._interrupted_ns)
 
     def _overdue(self, now_ns: int) -> list[int]:
         oldest_ns = now_ns - int(self.patience_s * NS)
+        if self._interrupted_ns is not None and now_ns > self._interrupted_ns + GRACE_NS:
+            oldest_ns = now_ns
         with self._lock:
             return [
                 number for number, flight in self._flights.items() if flight.began_ns < oldest_ns

@@ -88,6 +88,7 @@ class Tally:
         wall_s: the time from the first submit until the last order ended or was given up.
         window_s: the time from the end of the warm-up to the end of the duration or of `wall_s`.
         ended_in_window: the number of orders that ended during `window_s`.
+        committed_in_window: the number of those orders that committed.
         repeats: the number of submits that were retried after an unknown outcome or an overload.
         bugs: the number of transactions that bugs in the app have aborted or parked, by code.
         bug_messages: an example for each of those codes.
@@ -102,6 +103,7 @@ class Tally:
     wall_s: float = 0.0
     window_s: float = 0.0
     ended_in_window: int = 0
+    committed_in_window: int = 0
     repeats: int = 0
     censored: int = 0
     lateness_us: Counter[int] = field(default_factory=Counter)
@@ -118,6 +120,10 @@ class Tally:
     @property
     def orders_per_s(self) -> float:
         return self.ended_in_window / self.window_s if self.window_s > 0 else 0.0
+
+    @property
+    def committed_per_s(self) -> float:
+        return self.committed_in_window / self.window_s if self.window_s > 0 else 0.0
 
     def record(self, latencies_us: array[int], second: int, *, warm: bool) -> None:
         """Record latencies in the given second and, if `warm` is true, in the totals."""
@@ -176,6 +182,7 @@ class Tally:
         self.wall_s = max(self.wall_s, other.wall_s)
         self.window_s = max(self.window_s, other.window_s)
         self.ended_in_window += other.ended_in_window
+        self.committed_in_window += other.committed_in_window
         self.repeats += other.repeats
         self.censored += other.censored
         self.lateness_us.update(other.lateness_us)

@@ -65,6 +65,8 @@ class OpenLoop(Loop):
             next_ns = begin_ns + offset_ns
             while next_ns > now_ns:
                 self._handle_events()
+                if self._interrupted_ns is not None:
+                    return False
                 time.sleep(min(TICK_S, max(PACE_S, (next_ns - time.perf_counter_ns()) / NS)))
                 now_ns = time.perf_counter_ns()
             work = self.feed.take()

@@ -1,19 +1,15 @@
 """Compare results as ratios to the first, since a machine's speed may change from hour to hour."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
 from raytx.admin.number_text import plain_number
-from raytx.limits import clipped
+from raytx.loadgen.results.differences import differing_settings, differing_values, name_values
 from raytx.loadgen.results.schema import LoadResult
-
-# Settings that do not matter for a comparison.
-IGNORED: Final = frozenset({"data", "history"})
-_SETTING_CHARS_MAX: Final = 60
 
 
 class RunComparison:
@@ -26,12 +22,7 @@ class RunComparison:
         figures = [_figures(result, roles) for result in results]
         common = (what for what in figures[0] if all(what in one for one in figures))
         self._rows = {what: [one[what] for one in figures] for what in common}
-        settings = [_settings(result) for result in results]
-        names_of_settings = sorted({name for one in settings for name in one} - IGNORED)
-        values = {name: [one.get(name) for one in settings] for name in names_of_settings}
-        self.differing = {
-            name: found for name, found in values.items() if found.count(found[0]) < len(found)
-        }
+        self.differing = differing_settings(results)
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -54,21 +45,15 @@ class RunComparison:
                 Text(what), plain_number(first, 6), *(_cell(one, first) for one in others)
             )
         failed = [
-            Text(f"not ok: {' '.join(heading.split())}: see its audit, history and notes", "red")
+            Text(f"not ok: {' '.join(heading.split())}: {'; '.join(result.why_not_ok)}", "red")
             for heading, result in zip(headings, self._results, strict=True)
             if not result.ok
         ]
         return Group(table, *failed)
 
     def _headings(self) -> list[str]:
-        headings = [
-            "\n".join(
-                clipped(f"{name} {values[index]}", _SETTING_CHARS_MAX)
-                for name, values in self.differing.items()
-                if values[index] is not None
-            )
-            for index in range(len(self._results))
-        ]
+        differing = differing_values(self._results)
+        headings = ["\n".join(name_values(differing, index)) for index in range(len(self._results))]
         return [
             heading if heading and headings.count(heading) == 1 else f"{name}\n{heading}".strip()
             for name, heading in zip(self._names, headings, strict=True)
@@ -83,16 +68,21 @@ def _cell(value: float, first: float) -> str:
     return plain_number(value, 6) + (f" ({value / first:.2f})" if first else "")
 
 
-def _settings(result: LoadResult) -> dict[str, Any]:
-    settings = dict(result.settings)
-    return {**settings.pop("deployment", {}), **settings, "seed": result.seed}
-
-
 def _figures(result: LoadResult, roles: Iterable[str]) -> dict[str, float]:
-    found = {"orders/s": result.orders_per_s}
+    found = {"committed/s": result.committed_per_s, "orders/s": result.orders_per_s}
     if result.capacity is not None:
         found["capacity/s"] = result.capacity.rate_per_s
     found |= {f"latency {name} ms": ms for name, ms in result.latency_ms.items()}
+    by_outcome = {"committed": result.committed_latency_ms, "aborted": result.aborted_latency_ms}
+    for outcome, latency_ms in by_outcome.items():
+        for name, ms in (latency_ms or {}).items():
+            if name in ("p50", "p99"):
+                found[f"{outcome} {name} ms"] = ms
+    found |= {f"retries of {name}": count for name, count in (result.step_retries or {}).items()}
+    for fault in result.timeline:
+        times_s = {"first commit": fault.first_commit_s, "backlog gone": fault.backlog_gone_s}
+        where = f"{fault.fault} at {fault.begin_s:.0f} s"
+        found |= {f"{where}: {name} s": s for name, s in times_s.items() if s is not None}
     found |= {f"CPU µs/order {role}": result.cpu_us_per_order.get(role, 0.0) for role in roles}
     for what in ("aborted", "rejected", "unknown"):
         found[f"{what} of 100"] = round(100 * getattr(result, what) / (result.orders or 1), 3)

@@ -1,85 +1,55 @@
-"""Write a result as one self-contained HTML page with plots and no scripts.
+"""Write results as one self-contained HTML page with plots and no scripts."""
 
-The plots are drawn as SVG by matplotlib, which the extra `report` installs. The library is imported
-only when a page is written.
-"""
-
-from __future__ import annotations
-
-import io
-import warnings
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import partial
 from html import escape
-from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from hdrh.histogram import HdrHistogram
-
-from raytx.admin.number_text import plain_number, plural
 from raytx.errors import config_error, invalid_input
 from raytx.extras import install_extra
-from raytx.loadgen.results.schema import LoadResult, SecondResult
+from raytx.loadgen.results.differences import as_text, flattened
+from raytx.loadgen.results.drawing import COLOURS, as_svg
+from raytx.loadgen.results.fault_results import fault_rows
+from raytx.loadgen.results.run_plots import plots_of_run
+from raytx.loadgen.results.schema import LoadResult
 from raytx.loadgen.results.sweep import Sweep, describe_run
+from raytx.loadgen.results.sweep_plots import plots_of_sweep
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-
-# The size of a plot in inches, chosen so that its text stays readable on a phone.
-SIZE: Final = (4.6, 2.9)
-STYLE: Final = {
-    "svg.fonttype": "none",
-    "svg.hashsalt": "raytx",
-    "axes.grid": True,
-    "grid.alpha": 0.3,
-    "font.size": 10.0,
-    # Labels come from users, so a code with two dollar signs must not be parsed as math.
-    "text.parse_math": False,
-    "axes.formatter.limits": (-9, 15),
-    "axes.formatter.useoffset": False,
-}
-COLOURS: Final = {
-    "committed": "#2a7f3f",
-    "aborted": "#d9a400",
-    "rejected": "#c44e52",
-    "unknown": "#7f3f98",
-}
-MARK: Final = "#c44e52"
-# Candidate leading digits for the ticks of a logarithmic axis. The first set that gives few enough
-# ticks is used.
-DIGITS: Final = (range(1, 10), (1, 2, 5), (1,))
-TICKS_MAX: Final = 7
-# The number of labels that fit into one row of a legend.
-LEGEND_ROW: Final = 4
-# The number of bars, and of characters per label, that fit into a plot.
-BARS_MAX: Final = 12
-LABEL_LENGTH_MAX: Final = 28
 PAGE: Final = """<!doctype html>
 <html lang="en">
 <meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{title}</title>
 <style>
-body{{font:16px/1.45 system-ui,sans-serif;max-width:72em;margin:0 auto;padding:1em}}
+body{{font:16px/1.45 system-ui,sans-serif;max-width:72em;margin:0 auto;padding:1em;
+ overflow-wrap:break-word}}
 h1{{font-size:1.5em;margin:0}} h2{{font-size:1em;margin:0 0 .3em}} .bad{{color:#b00}}
+p{{margin:.6em 0}} section{{margin:1.5em 0}} small{{color:#555}}
+code{{background:#f9e8e9;border-radius:.2em;padding:.1em .3em;display:inline-block;margin:.1em 0}}
 .tables,.plots{{display:grid;gap:1.5em 2em;margin:1.5em 0;
- grid-template-columns:repeat(auto-fit,minmax(min(100%,26em),1fr));align-items:start}}
+ grid-template-columns:repeat(auto-fill,minmax(min(100%,26em),1fr));align-items:start}}
 table{{border-collapse:collapse;width:100%}}
 th,td{{border-bottom:1px solid #ddd;padding:.2em .4em;text-align:left;overflow-wrap:anywhere}}
 th{{font-weight:normal;color:#555;overflow-wrap:normal}} figure{{margin:0}}
-svg{{width:100%;height:auto}}
+details th{{overflow-wrap:anywhere}} svg{{width:100%;height:auto}}
+.rows{{overflow-x:auto}} .rows td{{overflow-wrap:normal}}
+@media (max-width:40em){{
+ .rows tr:first-child{{display:none}} .rows tr{{display:block;margin-bottom:1em}}
+ .rows td{{display:grid;grid-template-columns:8em 1fr;gap:.5em;overflow-wrap:anywhere}}
+ .rows td::before{{content:attr(data-name);color:#555}}}}
 </style>
 <h1>{heading}</h1>
-<p>{subtitle}</p>
+{faults}<p>{subtitle}</p>
 <p class="{mood}"><b>{verdict}</b></p>
-{notes}<div class="tables">{tables}</div>
-<div class="plots">{plots}</div>
+{failures}{notes}{body}
 <details><summary>Settings</summary>{settings}</details>
 </html>
 """
-
-Plot = Callable[["Axes", LoadResult], None]
+FAULTS_EXPLAINED: Final = (
+    "<p><small>The times to the first commit and until the backlog had gone count from the end of "
+    "the fault. The aborted and rejected orders are those from its beginning until the backlog had "
+    "gone.</small></p>"
+)
 
 
 def check_library() -> None:
@@ -93,29 +63,24 @@ def check_library() -> None:
         ) from None
 
 
-def write_report(results: Sequence[LoadResult], path: Path) -> None:
-    """Write or replace the page of one run or of a sweep; raise E_INVALID_INPUT if that fails."""
+def write_report(results: Sequence[LoadResult], path: Path, files: Sequence[str] = ()) -> None:
+    """Write or replace the page of one or several runs; raise E_INVALID_INPUT if that fails."""
     check_library()
     first = results[0]
     where = _where(first)
-    parts = _parts_of_run(first) if len(results) == 1 else _parts_of_sweep(Sweep(results))
-    common = [
-        (name, value)
-        for name, value in first.settings.items()
-        if value not in (None, False) and all(one.settings.get(name) == value for one in results)
-    ]
+    parts = _parts_of_run(first) if len(results) == 1 else _parts_of_sweep(Sweep(results, files))
+    workloads = ", ".join(dict.fromkeys(result.workload for result in results))
     page = PAGE.format(
-        title=escape(", ".join([f"raytx load {first.workload}", *where])),
-        heading=escape(", ".join(filter(None, (f"Load test: {first.workload}", parts.load)))),
+        title=escape(", ".join([f"raytx load {workloads}", *where])),
+        heading=escape(", ".join(filter(None, (f"Load test: {workloads}", parts.load)))),
+        faults=_faults(results),
         subtitle=escape(", ".join(where if len(results) > 1 else [*where, f"run {first.run}"])),
         mood="" if all(result.ok for result in results) else "bad",
         verdict=escape(parts.verdict),
+        failures="".join(f'<p class="bad">{escape(text)}</p>\n' for text in parts.failures),
         notes="".join(f"<p>Note: {escape(note)}</p>\n" for note in parts.notes),
-        tables=parts.tables,
-        plots="".join(
-            f"<figure><h2>{escape(title)}</h2>{svg}</figure>" for title, svg in parts.plots
-        ),
-        settings=_table(common),
+        body=parts.body,
+        settings=_table(_common_settings(results)),
     )
     try:
         path.write_text(page, encoding="utf-8")
@@ -124,38 +89,61 @@ def write_report(results: Sequence[LoadResult], path: Path) -> None:
 
 
 class _Parts(NamedTuple):
-    """`tables` is HTML, and each plot is a title with its SVG."""
+    """Only `body` is HTML."""
 
     load: str
     verdict: str
+    failures: Sequence[str]
     notes: Sequence[str]
-    tables: str
-    plots: Sequence[tuple[str, str]]
+    body: str
 
 
 def _parts_of_run(result: LoadResult) -> _Parts:
-    failure = f"NOT OK: {'; '.join(result.wrong_outcomes) or 'see audit and notes'}"
+    first, *others = result.why_not_ok or [""]
+    tables = f'<div class="tables">{_table(_speed(result))}{_table(_outcomes(result))}</div>'
+    headline = (
+        f"<p><b>{result.committed_per_s:,.1f} committed orders a second.</b> "
+        f"{result.committed:,} of {result.orders:,} orders committed.</p>"
+    )
+    recoveries = _recoveries(fault_rows(result.timeline))
+    plots = _plots((title, as_svg(plot, result)) for title, plot in plots_of_run(result))
     return _Parts(
         describe_run(result),
-        "audit ok, history ok" if result.ok else failure,
-        result.notes,
-        _table(_outcomes(result)) + _table(_speed(result)),
-        [(title, _svg(plot, result)) for title, plot in _plots(result)],
+        "audit ok, history ok" if result.ok else f"NOT OK: {first}",
+        others,
+        [note for note in result.notes if note not in result.failures],
+        headline + (recoveries + plots + tables if recoveries else tables + plots),
     )
 
 
 def _parts_of_sweep(sweep: Sweep) -> _Parts:
-    rows = sweep.rows()
-    head = "".join(f"<th>{escape(name)}</th>" for name in rows[0])
-    cells = ("".join(f"<td>{escape(cell)}</td>" for cell in row.values()) for row in rows)
-    table = "".join(f"<tr>{row}</tr>" for row in (head, *cells))
-    plots = [
-        (f"Latency ({name}) against throughput", _svg(partial(_curves, name), sweep))
-        for name in ("p50", "p99")
+    plots = _plots((title, as_svg(plot, sweep)) for title, plot in plots_of_sweep(sweep))
+    body = f"<section>{_rows(sweep.rows())}</section>{_recoveries(sweep.fault_rows())}{plots}"
+    return _Parts(f"{len(sweep.runs)} runs", sweep.verdict, sweep.failures(), sweep.notes(), body)
+
+
+def _faults(results: Sequence[LoadResult]) -> str:
+    """Name the faults of all runs, with each value that a simulated failure had."""
+    values: dict[str, dict[str, None]] = {}
+    for result in results:
+        for name, value in result.simulated_failures.items():
+            values.setdefault(name, {})[as_text(value)] = None
+    names = [f"{name}={','.join(found)}" for name, found in values.items()]
+    for result in results:
+        names += result.settings.get("at") or []
+        if chaos := result.settings.get("chaos"):
+            names.append(f"chaos {chaos}")
+    codes = " ".join(f"<code>{escape(name)}</code>" for name in dict.fromkeys(names))
+    return f"<p>Faults: {codes}</p>\n" if names else ""
+
+
+def _common_settings(results: Sequence[LoadResult]) -> list[tuple[str, str]]:
+    first, *others = (dict(flattened({**one.settings, "seed": one.seed})) for one in results)
+    return [
+        (name, as_text(value))
+        for name, value in first.items()
+        if value not in (None, False, []) and all(one.get(name) == value for one in others)
     ]
-    return _Parts(
-        f"{len(rows)} runs", sweep.verdict, sweep.notes(), f"<table>{table}</table>", plots
-    )
 
 
 def _where(result: LoadResult) -> list[str]:
@@ -172,17 +160,24 @@ def _outcomes(result: LoadResult) -> list[tuple[str, Any]]:
     return [
         *((name, f"{getattr(result, name):,}") for name in ("orders", *COLOURS)),
         ("retried submits", f"{result.repeats:,}"),
+        *((f"step retries: {name}", f"{n:,}") for name, n in (result.step_retries or {}).items()),
         ("actor restarts", f"{result.restarts:,}"),
     ]
 
 
 def _speed(result: LoadResult) -> list[tuple[str, Any]]:
     cost = result.cpu_us_per_order.get("total")
+    times = {
+        "latency of commits": result.committed_latency_ms,
+        "latency of aborts": result.aborted_latency_ms,
+        "latency of all": result.latency_ms,
+        "lateness": result.lateness_ms,
+    }
     rows = {
-        "orders/s": f"{result.orders_per_s:,.1f}",
+        "committed orders/s": f"{result.committed_per_s:,.1f}",
+        "outcomes/s": f"{result.orders_per_s:,.1f}",
         "measured": f"{result.window_s:,.2f} s of {result.wall_s:,.2f} s",
-        **{f"latency {_percentile(at)}": f"{ms:,.1f} ms" for at, ms in result.latency_ms.items()},
-        **{f"lateness {at}": f"{ms:,.1f} ms" for at, ms in (result.lateness_ms or {}).items()},
+        **{name: _milliseconds(times_ms) for name, times_ms in times.items() if times_ms},
         "CPU per order": "none" if cost is None else f"{cost:,.1f} µs",
     }
     if capacity := result.capacity:
@@ -191,8 +186,12 @@ def _speed(result: LoadResult) -> list[tuple[str, Any]]:
     return list(rows.items())
 
 
-def _percentile(name: str) -> str:
-    return "p99.9" if name == "p999" else name
+def _milliseconds(times_ms: Mapping[str, float]) -> str:
+    names = {"p999": "p99.9"}
+    return ", ".join(
+        f"{names.get(name, name)}\N{NO-BREAK SPACE}{ms:,.1f}\N{NO-BREAK SPACE}ms"
+        for name, ms in times_ms.items()
+    )
 
 
 def _table(rows: Sequence[tuple[str, Any]]) -> str:
@@ -202,224 +201,21 @@ def _table(rows: Sequence[tuple[str, Any]]) -> str:
     return f"<table>{cells}</table>"
 
 
-def _plots(result: LoadResult) -> list[tuple[str, Plot]]:
-    seconds = result.seconds
-    plots: list[tuple[str, Plot, object]] = [
-        ("Outcomes by second", _throughput, seconds),
-        ("Latency by second", _latency, seconds),
-        ("Orders in flight", _in_flight, seconds),
-        ("Latency distribution", _distribution, True),
-        ("Aborted and refused orders by reason", _reasons, result.aborted or result.rejected),
-        ("CPU per order by role", _cpu, True),
-        ("Processors used", _utilisation, any(second.cpu_share for second in seconds)),
-        ("Capacity search", _capacity, result.capacity),
-    ]
-    return [(title, plot) for title, plot, has_data in plots if has_data]
+def _recoveries(rows: Sequence[Mapping[str, str]]) -> str:
+    return f"<section><h2>Recovery</h2>{_rows(rows)}{FAULTS_EXPLAINED}</section>" if rows else ""
 
 
-def _svg[Data](plot: Callable[[Axes, Data], None], result: Data) -> str:
-    from matplotlib import style  # noqa: PLC0415 - see check_library
-    from matplotlib.figure import Figure  # noqa: PLC0415
-
-    # Start from the default style, since a user's matplotlibrc may send all text through TeX.
-    with style.context(["default", STYLE]), warnings.catch_warnings():
-        # Missing glyphs do not matter, because the browser draws the text with its own fonts.
-        warnings.filterwarnings("ignore", "Glyph .* missing from|Matplotlib currently does not")
-        figure = Figure(figsize=SIZE, layout="constrained")
-        plot(figure.subplots(), result)
-        text = io.StringIO()
-        figure.savefig(text, format="svg", metadata={"Date": None, "Creator": None})
-    svg = text.getvalue()
-    return svg[svg.index("<svg") :]
-
-
-def _times(axes: Axes, result: LoadResult, label: str) -> list[int]:
-    """Set up a time axis that marks the warm-up and the deployment's events."""
-    axes.set_xlabel("seconds")
-    axes.set_ylabel(label)
-    axes.locator_params(axis="x", integer=True)
-    warm_up_s = result.settings.get("warm_up_s") or 0
-    if warm_up_s:
-        axes.axvspan(0, warm_up_s, color="#888888", alpha=0.12, label="warm-up")
-    for mark in result.marks:
-        axes.axvline(mark.at_s, color=MARK, linestyle="--", linewidth=0.9)
-        axes.annotate(
-            _label(mark.what),
-            (mark.at_s, 1),
-            xycoords=("data", "axes fraction"),
-            rotation=90,
-            fontsize=8,
-            va="top",
-            ha="right",
-        )
-    return [*(second.at_s for second in result.seconds), result.seconds[-1].at_s + 1]
-
-
-def _legend(axes: Axes) -> None:
-    """Put the legend above the plot, so that it hides no data."""
-    _, labels = axes.get_legend_handles_labels()
-    axes.legend(
-        loc="lower left",
-        bbox_to_anchor=(0.0, 1.0),
-        ncols=4 if len(labels) <= LEGEND_ROW else 3,
-        fontsize=9,
-        frameon=False,
-        handlelength=1.2,
-        columnspacing=1.0,
+def _rows(rows: Sequence[Mapping[str, str]]) -> str:
+    """Make a wide table. On a phone, each row becomes a list that repeats the columns' names."""
+    head = "".join(f"<th>{escape(name)}</th>" for name in rows[0])
+    cells = (
+        "".join(f'<td data-name="{escape(name)}">{escape(cell)}</td>' for name, cell in row.items())
+        for row in rows
     )
+    table = "".join(f"<tr>{row}</tr>" for row in (head, *cells))
+    return f'<div class="rows"><table>{table}</table></div>'
 
 
-def _steps(result: LoadResult, value: Callable[[SecondResult], float | None]) -> list[float]:
-    """Return step-plot points with one value per second. A missing value leaves a gap."""
-    found = map(value, [*result.seconds, result.seconds[-1]])
-    return [float("nan") if value is None else value for value in found]
-
-
-def _log_scale(axes: Axes, values: Sequence[float]) -> None:
-    bounds = _ticks((1, 2, 5))
-    low = max((tick for tick in bounds if tick < min(values)), default=bounds[0])
-    high = min((tick for tick in bounds if tick > max(values)), default=bounds[-1])
-    for digits in DIGITS:
-        ticks = [tick for tick in _ticks(digits) if low <= tick <= high]
-        if len(ticks) <= TICKS_MAX:
-            break
-    axes.set_yscale("log")
-    axes.set_ylim(low, high)
-    axes.set_yticks(ticks, [plain_number(tick) for tick in ticks])
-    axes.set_yticks([], minor=True)
-
-
-def _ticks(digits: Iterable[int]) -> list[float]:
-    return [digit * 10.0**power for power in range(-3, 7) for digit in digits]
-
-
-def _throughput(axes: Axes, result: LoadResult) -> None:
-    times = _times(axes, result, "orders/s")
-    outcomes = {kind: _steps(result, attrgetter(kind)) for kind in COLOURS}
-    if shown := {kind: values for kind, values in outcomes.items() if any(values)}:
-        colours = [COLOURS[kind] for kind in shown]
-        axes.stackplot(times, *shown.values(), labels=list(shown), colors=colours, step="post")
-    offered = _steps(result, attrgetter("offered"))
-    if any(offered):
-        axes.step(times, offered, where="post", color="black", linewidth=0.9, label="offered")
-    axes.set_ylim(bottom=0)
-    _legend(axes)
-
-
-def _latency(axes: Axes, result: LoadResult) -> None:
-    """Draw the higher percentile as a wider line underneath, so both lines show if they overlap."""
-    times = _times(axes, result, "ms")
-    drawn: list[float] = []
-    for name, width, opacity in (("max", 8.0, 0.3), ("p99", 3.5, 1.0), ("p50", 1.2, 1.0)):
-        values = _steps(result, attrgetter(f"{name}_ms"))
-        drawn += [value for value in values if value > 0]
-        axes.step(times, values, where="post", label=name, linewidth=width, alpha=opacity)
-    if drawn:
-        _log_scale(axes, drawn)
-    _legend(axes)
-
-
-def _in_flight(axes: Axes, result: LoadResult) -> None:
-    times = _times(axes, result, "in flight")
-    axes.step(times, _steps(result, attrgetter("in_flight")), where="post")
-    axes.set_ylim(bottom=0)
-
-
-def _distribution(axes: Axes, result: LoadResult) -> None:
-    """Draw the percentiles on a scale where 90, 99, 99.9 and so on are evenly spaced."""
-    histogram = HdrHistogram.decode(result.latency_histogram)
-    points = [100 - 100 / 10 ** (nines / 8) for nines in range(33)]
-    count = histogram.get_total_count()
-    # Percentiles above 1 - 1/count have no data.
-    kept = [point for point in points if count and (100 - point) / 100 * count >= 1]
-    values = [histogram.get_value_at_percentile(point) / 1_000 for point in kept]
-    axes.plot([100 / (100 - point) for point in kept], values)
-    axes.set_xscale("log")
-    axes.set_xticks([1, 2, 10, 100, 1_000, 10_000], ["0", "50", "90", "99", "99.9", "99.99"])
-    axes.set_xticks([], minor=True)
-    axes.set_xlabel(f"percentile of {count:,} orders")
-    axes.set_ylabel("ms")
-    if values:
-        axes.set_xlim(1, max(100 / (100 - kept[-1]), 2))
-        _log_scale(axes, values)
-
-
-def _reasons(axes: Axes, result: LoadResult) -> None:
-    by_code = {"aborted": result.aborted_by_code, "rejected": result.rejected_by_code}
-    bars = [(*bar, COLOURS[kind]) for kind, numbers in by_code.items() for bar in numbers.items()]
-    _bars(axes, bars, "orders")
-
-
-def _cpu(axes: Axes, result: LoadResult) -> None:
-    costs = dict(result.cpu_us_per_order)
-    total = costs.pop("total", 0)
-    _bars(axes, [(*cost, "#4c72b0") for cost in costs.items()], f"µs, {total:,.0f} in total")
-
-
-def _share(role: str, second: SecondResult) -> float | None:
-    # A second without CPU shares was not measured, so it must not be drawn as 0.
-    return second.cpu_share.get(role, 0.0) if second.cpu_share else None
-
-
-def _utilisation(axes: Axes, result: LoadResult) -> None:
-    times = _times(axes, result, f"of {result.processors} processors")
-    roles = sorted({role for second in result.seconds for role in second.cpu_share})
-    shares = [_steps(result, partial(_share, role)) for role in roles]
-    axes.stackplot(times, *shares, labels=map(_label, roles), step="post")
-    busy = [share * result.processors for share in _steps(result, attrgetter("busy"))]
-    axes.step(times, busy, where="post", color="black", linewidth=0.9, label="whole machine")
-    axes.set_ylim(0, result.processors * 1.05)
-    _legend(axes)
-
-
-def _capacity(axes: Axes, result: LoadResult) -> None:
-    assert result.capacity is not None
-    steps = [step for step in result.capacity.steps if step.rate_per_s]
-    for holds, colour in ((True, COLOURS["committed"]), (False, COLOURS["rejected"])):
-        some = [step for step in steps if step.holds is holds]
-        rates = [step.rate_per_s for step in some]
-        latencies = [step.p99_ms for step in some]
-        axes.scatter(rates, latencies, color=colour, label="holds" if holds else "too high")
-    axes.axhline(result.capacity.p99_ms_max, color=MARK, linestyle="--", linewidth=0.9)
-    _log_scale(axes, [result.capacity.p99_ms_max, *(step.p99_ms for step in steps if step.p99_ms)])
-    axes.set_xlabel("arrivals/s")
-    axes.set_ylabel("p99 ms")
-    _legend(axes)
-
-
-def _curves(percentile: str, axes: Axes, sweep: Sweep) -> None:
-    """Draw one line for each number of shards. The first line's points name their load."""
-    measured = [run for run in sweep.runs if run.latency_ms[percentile]]
-    for index, shards in enumerate(dict.fromkeys(run.shards for run in measured)):
-        runs = [run for run in measured if run.shards == shards]
-        points = [(run.orders_per_s, run.latency_ms[percentile]) for run in runs]
-        axes.plot(*zip(*points, strict=True), "o-", label=plural(shards or 0, "shard"))
-        for run, point in zip(runs, points, strict=True) if index == 0 else ():
-            axes.annotate(run.load, point, (5, -11), textcoords="offset points", fontsize=8)
-    axes.set_xlabel("orders/s")
-    axes.set_ylabel(f"{percentile} ms")
-    if measured:
-        axes.set_xlim(0, 1.3 * max(1, *(run.orders_per_s for run in measured)))
-        _log_scale(axes, [run.latency_ms[percentile] for run in measured])
-        _legend(axes)
-
-
-def _bars(axes: Axes, bars: Sequence[tuple[str, float, str]], label: str) -> None:
-    if len(bars) > BARS_MAX:
-        bars = sorted(bars, key=lambda bar: -bar[1])
-        others = bars[BARS_MAX - 1 :]
-        total = sum(value for _, value, _ in others)
-        bars = [*bars[: BARS_MAX - 1], (f"{len(others):,} others", total, "#888888")]
-    names, values, colours = zip(*bars, strict=True) if bars else ((), (), ())
-    # Place the bars by position, because two bars may have the same name.
-    drawn = axes.barh(range(len(bars)), values, color=colours)
-    axes.set_yticks(range(len(bars)), [_label(name) for name in names])
-    axes.bar_label(drawn, fmt="{:,.0f}", padding=3)
-    axes.invert_yaxis()
-    axes.margins(x=0.12)
-    axes.set_xlabel(label)
-
-
-def _label(text: str) -> str:
-    line = "".join(mark if mark.isprintable() else " " for mark in text)
-    return line if len(line) <= LABEL_LENGTH_MAX else f"{line[: LABEL_LENGTH_MAX - 1]}…"
+def _plots(plots: Iterable[tuple[str, str]]) -> str:
+    figures = "".join(f"<figure><h2>{escape(title)}</h2>{svg}</figure>" for title, svg in plots)
+    return f'<div class="plots">{figures}</div>'

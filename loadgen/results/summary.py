@@ -18,14 +18,16 @@ from rich.text import Text
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.bottleneck import Bottleneck
 from raytx.errors import ErrorCode
-from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES
 from raytx.loadgen.checker.report import CheckReport, Findings, Invariant, verdict
 from raytx.loadgen.checker.serializability import SERIAL
 from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
+from raytx.loadgen.clients.descendants import Descendants
+from raytx.loadgen.clients.ended_orders import EndedOrder, percentiles_ms
 from raytx.loadgen.clients.measurements import NS, RunCounts, Second, Tally
-from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
+from raytx.loadgen.results.fault_results import chaos_result, fault_rows, fault_table
+from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, FaultResult, LoadResult
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
 from raytx.orchestrator.transaction_log.queries import (
     LIMIT_MAX,
@@ -34,8 +36,6 @@ from raytx.orchestrator.transaction_log.queries import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.place import Place
-from raytx.wire.messages import Parent
-from raytx.wire.records import Begun
 
 # Invariants whose violation means that a client got a wrong outcome.
 CLIENT_INVARIANTS = (Invariant.KEPT, Invariant.DECIDED, Invariant.EXACTLY_ONCE)
@@ -56,6 +56,7 @@ SAMPLE_GAP_NS_MAX: Final = NS
 # A final partial second must be at least this long, because the kernel counts CPU time in units of
 # 1/100 s.
 LAST_NS_MIN: Final = NS // 10
+INTERRUPTED: Final = "the run was interrupted, so its figures cover only a part of the load"
 _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN)
 
 
@@ -72,6 +73,8 @@ class Summary:
         rows: the counts of the trace's rows, or None for generated orders.
         begin_ns: the start of the first second, as a `time.perf_counter_ns` value.
         began_at: the same moment as local ISO 8601 time, with its UTC offset.
+        chaos_seed: the seed of `--chaos`, if the timeline was random.
+        problems: further reasons for which the run fails.
     """
 
     run: str
@@ -86,7 +89,12 @@ class Summary:
     unmatched_return_lines: int | None = None
     rows: Mapping[str, Any] | None = None
     notes: list[str] = field(default_factory=list)
-    chaos: ChaosSummary | None = None
+    ended: Sequence[EndedOrder] = ()
+    step_retries: Mapping[str, int] = field(default_factory=dict)
+    timeline: Sequence[FaultResult] = ()
+    chaos_seed: int | None = None
+    problems: Sequence[str] = ()
+    is_interrupted: bool = False
     capacity: CapacityResult | None = None
     begin_ns: int = 0
     began_at: str = ""
@@ -94,24 +102,48 @@ class Summary:
 
     @property
     def ok(self) -> bool:
-        """Return whether the run measured something and passed the audit and all checks.
+        return not self.failures()
+
+    @property
+    def has_findings(self) -> bool:
+        """Whether the run has failed for another reason than an interrupt."""
+        return bool(set(self.failures()) - {INTERRUPTED})
+
+    def failures(self) -> list[str]:
+        """Return every reason for which the run is not ok."""
+        found = []
+        if not self.audit.ok:
+            found.append(f"the audit failed: {self.audit.to_json().get('worst_violation')}")
+        if not self.check.ok:
+            found.append(f"the history is broken: {self.check.worst}")
+        found += self._bug_notes()
+        found += self._warm_up_notes()
+        return found + self._failures_of_load()
+
+    def _failures_of_load(self) -> list[str]:
+        """Return the reasons that neither a check nor a note gives.
 
         The only acceptable reasons for refusing an order are overload and a service that was down.
-        No order may fail through a bug in the app.
         """
-        orders = self.tally.orders
-        for_a_while = sum(
-            orders.rejected_by_code[code] for code in (ErrorCode.OVERLOADED, ErrorCode.UNAVAILABLE)
-        )
-        refused = orders.outcomes[Answer.REJECTED] - for_a_while
-        failed = refused or self._all_in_warm_up or (self.chaos and self.chaos.failures)
-        return self.audit.ok and self.check.ok and not failed and not self.tally.bugs
+        found = [
+            f"{count:,} orders were rejected with {code}"
+            for code, count in self.tally.orders.rejected_by_code.most_common()
+            if count and code not in (ErrorCode.OVERLOADED, ErrorCode.UNAVAILABLE)
+        ]
+        found += self.problems
+        if self.is_interrupted:
+            return [*found, INTERRUPTED]
+        if chaos := self._chaos():
+            return [*found, *chaos["failures"]]
+        return found + [fault.failure for fault in self.timeline if fault.failure]
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data for `--json`. Each field's name includes its unit."""
         plain = {
             "schema_version": RESULT_SCHEMA,
             "ok": self.ok,
+            "failures": self.failures(),
+            "interrupted": self.is_interrupted,
             "run": self.run,
             "workload": self.settings.get("workload", ""),
             "began_at": self.began_at,
@@ -122,8 +154,11 @@ class Summary:
             "unknown_later": {state: self.check.counts[f"unknown_{state}"] for state in LATER},
             "wall_s": round(self.tally.wall_s, 3),
             "window_s": round(self.tally.window_s, 3),
+            "committed_per_s": round(self.tally.committed_per_s, 1),
             "orders_per_s": round(self.tally.orders_per_s, 1),
             "latency_ms": self.latency_ms(),
+            "committed_latency_ms": self._latency_of(Answer.COMMITTED),
+            "aborted_latency_ms": self._latency_of(Answer.ABORTED),
             "lateness_ms": self.tally.lateness_ms() or None,
             "latency_censored": self.tally.censored,
             "latency_histogram": self.tally.latencies.encode().decode(),
@@ -132,6 +167,7 @@ class Summary:
             "processors": os.cpu_count() or 1,
             "restarts": self.usage.restarts,
             "repeats": self.tally.repeats,
+            "step_retries": dict(self.step_retries),
             "wrong_outcomes": [str(found.first) for found in self._wrong_outcomes()],
             "wrong_outcomes_count": sum(found.count for found in self._wrong_outcomes()),
             "audit": self.audit.to_json(),
@@ -139,9 +175,10 @@ class Summary:
             "seed": self.seed,
             "settings": dict(self.settings),
             "notes": self.all_notes(),
-            "chaos": None if self.chaos is None else self.chaos.to_json(),
+            "chaos": self._chaos(),
+            "timeline": [fault.model_dump() for fault in self.timeline],
             "capacity": None if self.capacity is None else self.capacity.model_dump(),
-            "seconds": seconds_of(self.tally, self.usage, self.begin_ns),
+            "seconds": seconds_of(self.tally, self.usage, self.begin_ns, self.ended),
             "marks": marks_of(self.usage, self.begin_ns, self._faults()),
         }
         if self.rows is not None:
@@ -151,26 +188,17 @@ class Summary:
         return plain
 
     def result(self) -> LoadResult:
-        return LoadResult.model_validate(self.to_json())
+        return LoadResult.of(self.to_json(), self.ended)
 
     def all_notes(self) -> list[str]:
-        found = [
-            f"the run fails, because {count:,} orders hit a bug in the app ({code}), for example: "
-            f"{self.tally.bug_messages[code]}"
-            for code, count in self.tally.bugs.most_common()
-        ]
+        found = self._bug_notes()
         found += self.usage.notes
         if (share := self.usage.crowding(os.cpu_count() or 1)) > CROWDING_MAX:
             found.append(
                 f"the machine was full, and other programs (including any database server) took "
                 f"{share:.0%} of its CPU time: repeat the run on an idle machine"
             )
-        if self._all_in_warm_up:
-            found.append(
-                "nothing was measured: every order began within the warm-up of "
-                f"{self.settings['warm_up_s']:g} s: lower --warm-up, or give --duration, which "
-                "starts after the warm-up"
-            )
+        found += self._warm_up_notes()
         if self.tally.censored:
             found.append(
                 f"{self.tally.censored:,} measured orders had no outcome: their latency is the "
@@ -193,6 +221,23 @@ class Summary:
             )
         return found + self.notes
 
+    def _bug_notes(self) -> list[str]:
+        return [
+            f"the run fails, because {count:,} orders hit a bug in the app ({code}), for example: "
+            f"{self.tally.bug_messages[code]}"
+            for code, count in self.tally.bugs.most_common()
+        ]
+
+    def _warm_up_notes(self) -> list[str]:
+        if not self._all_in_warm_up:
+            return []
+        note = (
+            "nothing was measured: every order began within the warm-up of "
+            f"{self.settings['warm_up_s']:g} s: lower --warm-up, or give --duration, which "
+            "starts after the warm-up"
+        )
+        return [note]
+
     @property
     def _all_in_warm_up(self) -> bool:
         outcomes = self.tally.orders.outcomes
@@ -202,6 +247,10 @@ class Summary:
 
     def latency_ms(self) -> dict[str, float]:
         return self.tally.latency_ms() | {"max": self.tally.latencies.get_max_value() / 1_000}
+
+    def _latency_of(self, answer: Answer) -> dict[str, float]:
+        warm_up_s = self.settings.get("warm_up_s") or 0
+        return percentiles_ms((one for one in self.ended if one.began_s >= warm_up_s), answer)
 
     def cpu_us_per_order(self) -> dict[str, float]:
         """Return microseconds of CPU per committed or aborted order, by role; empty without orders.
@@ -214,10 +263,11 @@ class Summary:
         return {role: round(cost, 1) for role, cost in costs.items() if orders}
 
     def _faults(self) -> list[tuple[int, str]]:
-        faults = [] if self.chaos is None else self.chaos.faults
-        return [
-            (fault.at_ns, f"{fault.kind} {fault.actor}") for fault in faults if not fault.missed
-        ]
+        struck = (fault for fault in self.timeline if fault.strikes)
+        return [(self.begin_ns + int(fault.begin_s * NS), fault.fault) for fault in struck]
+
+    def _chaos(self) -> dict[str, Any] | None:
+        return None if self.chaos_seed is None else chaos_result(self.chaos_seed, self.timeline)
 
     def _returns(self) -> dict[str, Any]:
         counts = self.tally.by_flow.get(RETURN_ITEMS, RunCounts())
@@ -230,10 +280,11 @@ class Summary:
 
     def render(self) -> RenderableType:
         parts: list[RenderableType] = [self._metrics(), self._outcomes()]
+        parts += [fault_table(fault_rows(self.timeline))] if self.timeline else []
         parts += [f"note: {escape(note)}" for note in self.all_notes()]
-        parts += [] if self.chaos is None else [self.chaos.render()]
         parts += [Text(f"WRONG OUTCOME {found.first}", "red") for found in self._wrong_outcomes()]
-        return Group(*parts, *self._audit_verdict(), self._history_verdict())
+        failures = (Text(f"NOT OK: {text}", "bold red") for text in self._failures_of_load())
+        return Group(*parts, *self._audit_verdict(), self._history_verdict(), *failures)
 
     def _metrics(self) -> Table:
         tally = self.tally
@@ -243,13 +294,19 @@ class Summary:
         if capacity is not None:
             bound = f"p99 within {capacity.p99_ms_max:g} ms"
             rows["capacity"] = f"{capacity.rate_per_s:,.0f}/s with {bound}"
-        rows["orders/s"] = f"{tally.orders_per_s:,.0f}"
+        rows["committed/s"] = f"{tally.committed_per_s:,.0f}"
+        rows["outcomes/s"] = f"{tally.orders_per_s:,.0f}"
         rows["latency ms"] = _listed(self.latency_ms(), 1)
+        for answer in (Answer.COMMITTED, Answer.ABORTED):
+            if latency_ms := self._latency_of(answer):
+                rows[f"  {answer.name.lower()}"] = _listed(latency_ms, 1)
         if lateness := self.tally.lateness_ms():
             rows["lateness ms"] = _listed(lateness, 1)
         rows["CPU µs/order"] = _listed(self.cpu_us_per_order(), 0) or "none"
         if self.limit is not None:
             rows["limit"] = self.limit.advice
+        retried = {service: count for service, count in self.step_retries.items() if count}
+        rows["step retries"] = _listed(retried, 0) or "0"
         rows["restarts"] = f"{self.usage.restarts}"
         if self.rows is not None:
             skipped = ", ".join(f"{n:,} {why}" for why, n in self.rows["skipped"].items())
@@ -322,7 +379,9 @@ def _counts(counts: RunCounts) -> dict[str, Any]:
     }
 
 
-def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]]:
+def seconds_of(
+    tally: Tally, usage: Usage, begin_ns: int, ended: Sequence[EndedOrder] = ()
+) -> list[dict[str, Any]]:
     """Return every second from the start to the last outcome, even seconds without outcomes.
 
     The CPU and busy shares cover the whole second, except that the last second is covered only up
@@ -330,13 +389,21 @@ def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]
     share then lists no roles, and the busy share is None.
     """
     timeline = _CpuTimeline(usage.samples)
+    by_second = defaultdict[int, list[EndedOrder]](list)
+    for order in ended:
+        by_second[int(order.ended_s)].append(order)
+    begun = Counter(int(order.began_s) for order in ended)
     found = []
     in_flight = 0
     for number in range(max(tally.seconds, default=-1) + 1):
         # Nothing was recorded in a second in which the driver was blocked.
         second = tally.seconds.get(number) or Second(in_flight=in_flight)
         outcomes = {kind.name.lower(): second.outcomes[kind] for kind in _KINDS}
-        in_flight = second.in_flight
+        if ended:
+            # The driver's own count is missing for a second in which it had no time to report.
+            in_flight += begun[number] - len(by_second[number])
+        else:
+            in_flight = second.in_flight
         percentiles = {f"p{at}_ms": second.percentile_ms(at) for at in (50, 99)}
         cpu_share, busy = timeline.within(begin_ns + number * NS, begin_ns + (number + 1) * NS)
         found.append(
@@ -349,8 +416,17 @@ def seconds_of(tally: Tally, usage: Usage, begin_ns: int) -> list[dict[str, Any]
                 "max_ms": second.percentile_ms(100),
                 "cpu_share": {role: round(share, 3) for role, share in cpu_share.items()},
                 "busy": None if busy is None else round(busy, 3),
+                **_latencies_by_outcome(by_second[number]),
             }
         )
+    return found
+
+
+def _latencies_by_outcome(orders: Sequence[EndedOrder]) -> dict[str, float | None]:
+    found: dict[str, float | None] = {}
+    for answer in (Answer.COMMITTED, Answer.ABORTED):
+        latency_ms = percentiles_ms(orders, answer)
+        found |= {f"{answer.name.lower()}_{at}_ms": latency_ms.get(at) for at in ("p50", "p99")}
     return found
 
 
@@ -409,15 +485,8 @@ def describe_children(place: Place, run: str) -> list[str]:
 
 
 def _descendants(place: Place, run: str) -> Iterator[TransactionSummary]:
-    family = set[str]()
-    children = []
     with closing(LogReader(place.read_log())) as log:
-        for begun in (one.record for one in log.records() if isinstance(one.record, Begun)):
-            if isinstance(begun.origin, Parent) and begun.origin.transaction in family:
-                family.add(begun.transaction)
-                children.append(begun.transaction)
-            elif begun.is_flow and begun.key.startswith(run):
-                family.add(begun.transaction)
+        children = [begun.transaction for begun in Descendants(run).read_new(log)]
         yield from filter(None, map(log.lookup, children))
 
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
-from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,15 +21,14 @@ from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors, reserve_st
 from raytx.definitions.settings import Transport
 from raytx.errors import config_error, invalid_input
 from raytx.loadgen.chaos.options import Serializable
-from raytx.loadgen.clients.arrival_file import COUNT, TIME
-from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
-from raytx.loadgen.workloads.online_retail_csv import COLUMNS
-from raytx.loadgen.workloads.retail import parse_lines
+from raytx.loadgen.timeline.schedule import parse_number, parse_seconds
 from raytx.tables.cells import DecimalMark, TimeUnit
-from raytx.tables.table import TableFormat, plain_name
+from raytx.tables.table import plain_name
 
 if TYPE_CHECKING:
+    from raytx.loadgen.load_options import LoadOptions
     from raytx.loadgen.load_plan import LoadPlan
+    from raytx.loadgen.results.output_files import OutputFiles
     from raytx.loadgen.results.schema import LoadResult
     from raytx.loadgen.results.summary import Summary
     from raytx.loadgen.results.sweep import Sweep
@@ -41,19 +38,17 @@ load_cli = typer.Typer(
     help="Place orders under load, audit the stores, check the history.",
 )
 
-DURATION_S = 10.0
-BOUND_MS = 100.0
-STEP_WARM_UP_S = 1.0
-_FAULT = re.compile(r"([a-z][a-z0-9_]*)\.([a-z][a-z_]*)=([0-9.]+)")
-_THOUSANDS = re.compile(r"0[0-9]{2}")
-CONCURRENCY_MAX = 100_000
-SHARDS_MAX = 64
+# The status with which a shell reports Ctrl-C.
+EXIT_INTERRUPTED = 130
+_FAULT = re.compile(r"([a-z][a-z0-9_]*\.[a-z][a-z_]*)=([0-9.,]+)")
+_THOUSANDS = re.compile(r"0[0-9]{2}(?![0-9])")
 TABLES = "Format of --trace and --arrivals"
-# These options are passed to `LoadPlan` unchanged.
+# These options have the same names and values in `LoadOptions`.
 _UNPARSED = (
-    *("data", "workload", "serializable", "orders", "processes"),
-    *("transport", "seed", "trace", "returns", "skip_bad", "history", "watch", "chaos"),
-    "in_process",
+    *("workload", "serializable", "orders", "processes", "find_capacity", "p99_ms", "transport"),
+    *("in_process", "seed", "chaos", "lines", "watch", "arrivals", "trace", "returns", "skip_bad"),
+    *("encoding", "decimal", "date_format", "time_unit", "sheet"),
+    *("history", "save", "report", "orders_csv", "seconds_csv"),
 )
 InProcess = Annotated[
     bool, Option("--in-process", help="Run the deployment in this process, without Ray.")
@@ -67,7 +62,6 @@ KeptData = Annotated[
     ),
 ]
 _RESULT_HELP = "A file from --save or --json."
-Result = Annotated[Path, typer.Argument(metavar="FILE", help=_RESULT_HELP)]
 
 
 # Typer reads the options from the fields, and runs the command by calling the class.
@@ -76,7 +70,7 @@ Result = Annotated[Path, typer.Argument(metavar="FILE", help=_RESULT_HELP)]
 class LoadCommand:
     """Place orders under load, audit the stores and check the history; exit 0 if all checks pass.
 
-    A list for --concurrency, --rate or --shards makes a sweep, with one run for each combination.
+    Lists for --concurrency, --rate, --shards, --fault or --deadline make one run per combination.
 
     Example: raytx load --orders 5000 --concurrency 64
     """
@@ -91,10 +85,11 @@ class LoadCommand:
         Option(min=1, help="Number of orders; default: the whole trace, else 10,000 generated."),
     ] = None
     concurrency: Annotated[
-        str, Option(metavar="N,...", help="Orders in flight in a closed loop.")
-    ] = "256"
+        list[str] | None,
+        Option(metavar="N,...", help="Orders in flight in a closed loop; default: 256."),
+    ] = None
     rate: Annotated[
-        str | None,
+        list[str] | None,
         Option(
             metavar="R,...", help="Open loop: R orders a second; refused orders are not retried."
         ),
@@ -124,7 +119,7 @@ class LoadCommand:
         Option(metavar="MS", min=0.1, help="Latency limit of --find-capacity; default: 100."),
     ] = None
     shards: Annotated[
-        str | None, Option(metavar="N,...", help="Shards of an embedded deployment.")
+        list[str] | None, Option(metavar="N,...", help="Shards of an embedded deployment.")
     ] = None
     transport: Annotated[
         Transport | None, Option(help="How the deployment's processes call each other.")
@@ -153,7 +148,22 @@ class LoadCommand:
     ] = False
     fault: Annotated[
         list[str] | None,
-        Option(metavar="SERVICE.FAILURE=NUMBER", help="Simulated failure; repeatable."),
+        Option(
+            metavar="SERVICE.FAILURE=NUMBER,...",
+            help="Simulated failure for the whole run; repeatable.",
+        ),
+    ] = None
+    at: Annotated[
+        list[str] | None,
+        Option(
+            metavar="TIME:FAULT",
+            help="Timed fault, such as 30s:kill=log or 10s..20s:partition=payment. Others are "
+            "freeze, partition-replies and SERVICE.FAILURE=NUMBER; repeatable.",
+        ),
+    ] = None
+    deadline: Annotated[
+        list[str] | None,
+        Option(metavar="TIME,...", help="Deadline of each order, e.g. 2s; default: the flow's."),
     ] = None
     event: Annotated[
         list[str] | None,
@@ -170,7 +180,7 @@ class LoadCommand:
     ] = False
     chaos: Annotated[
         str | None,
-        Option(metavar="PLAN", help="Inject faults: seed=7,seconds=30,faults=kill+stop, or usual."),
+        Option(metavar="PLAN", help="Random faults: seed=7,seconds=30,faults=kill+stop, or usual."),
     ] = None
     app: Annotated[
         str | None,
@@ -184,6 +194,12 @@ class LoadCommand:
     report: Annotated[
         Path | None,
         Option(metavar="FILE", help="Write an HTML page with plots (needs the `report` extra)."),
+    ] = None
+    orders_csv: Annotated[
+        Path | None, Option(metavar="FILE", help="Write a row for each order as CSV.")
+    ] = None
+    seconds_csv: Annotated[
+        Path | None, Option(metavar="FILE", help="Write a row for each second as CSV.")
     ] = None
     as_json: Json = False
     dry_run: Annotated[
@@ -227,34 +243,42 @@ class LoadCommand:
         if self.context.invoked_subcommand is not None:
             return
         with report_errors(as_json=self.as_json), reserve_stdout():
-            self._check_outputs()
-            plans = self._plans()
+            # Such imports keep --help fast, and need a package that raytx-slim leaves out.
+            from raytx.loadgen.load_options import checked_files, make_plan  # noqa: PLC0415
+
+            runs = self._runs()
+            files = checked_files(self.data, runs[0])
+            if self.dry_run and files.by_option:
+                options = " and ".join(files.by_option)
+                raise invalid_input(f"--dry-run has no result to save: drop {options}")
+            plans = [make_plan(self.data, options) for options in runs]
         if self.dry_run:
             self._show_dry_run(plans)
         elif len(plans) > 1:
-            self._sweep(plans)
+            self._sweep(plans, files)
         else:
-            self._run(plans[0])
+            self._run(plans[0], files)
 
     def _show_dry_run(self, plans: list[LoadPlan]) -> None:
         with report_errors(as_json=self.as_json), reserve_stdout():
-            # These imports keep --help fast, and need a package that raytx-slim leaves out.
+            from raytx.loadgen.fault_targets import check_targets  # noqa: PLC0415 - as above
             from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
 
             if len(plans) > 1:
                 raise invalid_input("--dry-run shows a single run: give one value for each option")
             result = DryRun(prepare(plans[0]))
+            check_targets(plans[0])
         show(result, as_json=self.as_json)
 
-    def _run(self, plan: LoadPlan) -> None:
+    def _run(self, plan: LoadPlan, files: OutputFiles) -> None:
         with report_errors(as_json=self.as_json), reserve_stdout():
-            from raytx.loadgen.load import run_load  # noqa: PLC0415 - as above
+            from raytx.loadgen.load import run_plan  # noqa: PLC0415 - as above
 
-            summary = run_load(plan, Console(emoji=False, stderr=True))
-        raise typer.Exit(self._present(summary, [summary.result()]))
+            summary = run_plan(plan, Console(emoji=False, stderr=True))
+        raise typer.Exit(self._present(summary, [summary.result()], files))
 
-    def _sweep(self, plans: list[LoadPlan]) -> None:
-        """The runs that have ended are shown and saved even if a later one is interrupted."""
+    def _sweep(self, plans: list[LoadPlan], files: OutputFiles) -> None:
+        """The runs that have ended are shown and saved even if a later one fails."""
         runs: list[LoadResult] = []
         try:
             with report_errors(as_json=self.as_json), reserve_stdout():
@@ -264,93 +288,67 @@ class LoadCommand:
                 for result in run_sweep(plans, Console(emoji=False, stderr=True)):
                     runs.append(result)  # noqa: PERF402 - the loop may end early
         finally:
-            status = self._present(Sweep(runs), runs) if runs else EXIT_BAD
+            status = self._present(Sweep(runs), runs, files) if runs else EXIT_BAD
         raise typer.Exit(status)
 
-    def _present(self, result: Summary | Sweep, runs: list[LoadResult]) -> int:
+    def _present(self, result: Summary | Sweep, runs: list[LoadResult], files: OutputFiles) -> int:
         """Show the result, write the files, and return the exit status."""
         try:
             show(result, as_json=self.as_json)
         finally:
-            saved = self._write(self.save, partial(_save, result))
-            reported = self._write(self.report, partial(_report, runs))
+            written = [self._write(write) for write in files.writers(result.to_json(), runs)]
+        if runs[-1].interrupted:
+            return EXIT_INTERRUPTED
         if not result.ok:
             return EXIT_BAD
-        return 0 if saved and reported else EXIT_WRONG_USE
+        return 0 if all(written) else EXIT_WRONG_USE
 
-    def _check_outputs(self) -> None:
-        from raytx.loadgen.results.html_report import check_library  # noqa: PLC0415 - as above
+    def _runs(self) -> list[LoadOptions]:
+        """Return the options of each run."""
+        from raytx.loadgen import load_options  # noqa: PLC0415 - as above
 
-        if self.report is not None:
-            check_library()
-        if self.dry_run and (self.save or self.report):
-            raise invalid_input("--dry-run has no result to save: drop --save and --report")
-        _check_writable(self.data, self.save, self.report)
-
-    def _plans(self) -> list[LoadPlan]:
-        shards = parse_counts("--shards", self.shards, SHARDS_MAX)
-        concurrencies = parse_counts("--concurrency", self.concurrency, CONCURRENCY_MAX)
-        rates = parse_rates(self.rate)
-        if len(concurrencies) > 1 and (self.rate or self.arrivals):
+        lists: dict[str, Sequence[object]] = {
+            "shards": parse_counts("--shards", self.shards, load_options.SHARDS_MAX),
+            "deadline_ms": parse_deadlines(self.deadline),
+            "faults": parse_faults(self.fault or []),
+            "concurrency": parse_counts(
+                "--concurrency", self.concurrency, load_options.CONCURRENCY_MAX
+            ),
+            "rate_per_s": parse_rates(self.rate),
+        }
+        if len(lists["concurrency"]) > 1 and (self.rate or self.arrivals):
             raise invalid_input(
                 "--concurrency is for a closed loop: drop it, or --rate and --arrivals"
             )
-        combinations = list(product(_or_none(shards), concurrencies, _or_none(rates)))
-        return [self._plan(*one, is_sweep=len(combinations) > 1) for one in combinations]
-
-    def _plan(
-        self, shards: int | None, concurrency: int, rate: float | None, *, is_sweep: bool
-    ) -> LoadPlan:
-        from raytx.loadgen.load_plan import LoadPlan, app_for  # noqa: PLC0415 - as above
-
-        table = self._table_format()
-        bound_ms, warm_up_s = parse_search(self.p99_ms, self.warm_up, find=self.find_capacity)
-        duration_s = self.duration
+        given = {name: values for name, values in lists.items() if values}
+        runs = [dict(zip(given, one, strict=True)) for one in product(*given.values())]
+        shared = self._shared_options()
         # A fixed number of orders would take far longer at the lowest load than at the highest.
-        if is_sweep and not (self.orders or self.trace or self.arrivals):
-            duration_s = DURATION_S if self.duration is None else self.duration
-            warm_up_s = STEP_WARM_UP_S if self.warm_up is None else self.warm_up
-        schedule = parse_arrivals(
-            rate, duration_s, self.seed, warm_up_s=warm_up_s, trace=self.arrivals, table=table
-        )
-        chosen = app_to_run(self.data, self.app)
-        return LoadPlan(
+        if len(runs) > 1 and not (self.orders or self.trace or self.arrivals):
+            if self.duration is None:
+                shared["duration_s"] = load_options.DURATION_S
+            if self.warm_up is None:
+                shared["warm_up_s"] = load_options.STEP_WARM_UP_S
+        return [load_options.checked_options(shared | run) for run in runs]
+
+    def _shared_options(self) -> dict[str, object]:
+        return {
             **{name: getattr(self, name) for name in _UNPARSED},
-            app=app_for(self.workload, self.data, chosen, serializable=self.serializable),
-            shards=shards,
-            concurrency=concurrency,
-            arrivals=schedule,
-            warm_up_s=warm_up_s,
-            duration_s=None if schedule else duration_s,
-            capacity_p99_ms=bound_ms,
-            lines=parse_lines(self.lines),
-            stock_share=parse_share(self.stock_share),
-            table=table,
-            faults=parse_faults(self.fault or []),
-            events=tuple(self.event or ()),
-            patience_s=self.patience,
-        )
+            "app": app_to_run(self.data, self.app),
+            "duration_s": self.duration,
+            "warm_up_s": self.warm_up,
+            "patience_s": self.patience,
+            "stock_share": parse_share(self.stock_share),
+            "columns": parse_columns(self.column or []),
+            "events": self.event or [],
+            "at": self.at or [],
+        }
 
-    def _table_format(self) -> TableFormat:
-        table = TableFormat(
-            encoding=self.encoding,
-            decimal=self.decimal,
-            date_format=self.date_format,
-            time_unit=self.time_unit,
-            sheet=self.sheet,
-            columns=parse_columns(self.column or []),
-        )
-        if table != TableFormat() and self.trace is None and self.arrivals is None:
-            options = "--encoding, --decimal, --date-format, --time-unit, --sheet and --column"
-            raise invalid_input(f"{options} describe a table: also give --trace or --arrivals")
-        return table
-
-    def _write(self, path: Path | None, write: Callable[[Path], None]) -> bool:
-        """Write a file if it was requested. Report a failure, and return False then."""
+    def _write(self, write: Callable[[], None]) -> bool:
+        """Write a file. Report a failure, and return False then."""
         try:
             with report_errors(as_json=self.as_json):
-                if path is not None:
-                    write(path)
+                write()
         except typer.Exit:
             return False
         return True
@@ -372,46 +370,19 @@ def compare_results(
 
 
 @load_cli.command("report")
-def report_result(
-    result: Result,
+def report_results(
+    files: Annotated[list[Path], typer.Argument(metavar="FILE...", help=_RESULT_HELP)],
     page: Annotated[Path, typer.Argument(metavar="PAGE", help="HTML file to write.")],
 ) -> None:
-    """Write the HTML page with plots from a saved result."""
+    """Write one HTML page with plots from saved results."""
     with report_errors(as_json=False):
-        from raytx.loadgen.results.schema import read_results  # noqa: PLC0415 - as above
+        from raytx.loadgen.results.html_report import write_report  # noqa: PLC0415 - as above
+        from raytx.loadgen.results.output_files import check_page  # noqa: PLC0415
+        from raytx.loadgen.results.schema import read_results  # noqa: PLC0415
 
-        _report(read_results(result), page)
-
-
-def _check_writable(data: Path, save: Path | None, report: Path | None) -> None:
-    """Reject unwritable output files before the load starts.
-
-    A file may be inside the data directory, even if that directory does not exist yet.
-    """
-    for option, path in (("--save", save), ("--report", report)):
-        if path is None or (path.parent == data and not data.exists()):
-            continue
-        if (
-            path.is_dir()
-            or not path.parent.is_dir()
-            or not os.access(path if path.exists() else path.parent, os.W_OK)
-        ):
-            raise invalid_input(
-                f"{option}: {path} cannot be written: name a file in a writable directory"
-            )
-
-
-def _save(summary: Summary | Sweep, path: Path) -> None:
-    try:
-        path.write_text(json.dumps(summary.to_json()) + "\n", encoding="utf-8")
-    except OSError as error:
-        raise invalid_input(f"--save: {path} cannot be written: {error.strerror}") from None
-
-
-def _report(runs: list[LoadResult], path: Path) -> None:
-    from raytx.loadgen.results.html_report import write_report  # noqa: PLC0415 - as above
-
-    write_report(runs, path)
+        check_page("PAGE", page)
+        named = [(str(file), result) for file in files for result in read_results(file)]
+        write_report([one for _, one in named], page, [name for name, _ in named])
 
 
 def show(content: Any, *, as_json: bool) -> None:
@@ -421,53 +392,74 @@ def show(content: Any, *, as_json: bool) -> None:
         Console(emoji=False, file=sys.stdout).print(content.render())
 
 
-def _or_none[Number: (int, float)](values: list[Number]) -> list[Number | None]:
-    return list(values) if values else [None]
-
-
-def parse_counts(option: str, text: str | None, most: int) -> list[int]:
+def parse_counts(option: str, texts: list[str] | None, most: int) -> list[int]:
+    text = _once(option, texts)
     counts = _parse_list(option, text, int, "1,16,64")
     if not all(1 <= count <= most for count in counts):
         raise invalid_input(f"{option} must be from 1 to {most}; got {text}")
     return counts
 
 
-def parse_rates(text: str | None) -> list[float]:
-    return _parse_list("--rate", text, float, "100,250.5")
+def parse_rates(texts: list[str] | None) -> list[float]:
+    return _parse_list("--rate", _once("--rate", texts), float, "100,250.5")
+
+
+def parse_deadlines(texts: list[str] | None) -> list[int]:
+    """Return the deadlines in milliseconds."""
+
+    def read(text: str) -> int:
+        return round(parse_seconds("--deadline", text) * 1_000)
+
+    return _parse_list("--deadline", _once("--deadline", texts), read, "500ms,2s")
+
+
+def parse_faults(texts: list[str]) -> list[dict[str, float]]:
+    """Return every combination of the values of options such as `payment.decline=0,0.05`."""
+    values: dict[str, list[float]] = {}
+    for text in texts:
+        found = _FAULT.fullmatch(text)
+        numbers = [parse_number(part) for part in found[2].split(",")] if found else []
+        if found is None or None in numbers:
+            raise config_error(
+                f"--fault: {text!r} is not of the form payment.decline=0.05 "
+                "(service.failure=number), or payment.decline=0,0.05 for a sweep"
+            )
+        name = found[1]
+        if name in values:
+            raise invalid_input(
+                f"--fault: {name} is given twice: for a sweep, give one list, as in {name}=0,0.1"
+            )
+        _refuse_thousands("--fault", found[2])
+        values[name] = list(dict.fromkeys(number for number in numbers if number is not None))
+    return [dict(zip(values, one, strict=True)) for one in product(*values.values())]
+
+
+def _once(option: str, texts: list[str] | None) -> str | None:
+    """Typer would keep only the last value of a repeated option, which looks like a sweep."""
+    if texts and len(texts) > 1:
+        raise invalid_input(
+            f"{option} is given twice: for a sweep, give one list, as in {option} {','.join(texts)}"
+        )
+    return texts[0] if texts else None
 
 
 def _parse_list[Number: (int, float)](
     option: str, text: str | None, read: Callable[[str], Number], example: str
 ) -> list[Number]:
-    parts = [] if text is None else text.split(",")
-    if any(_THOUSANDS.fullmatch(part) for part in parts):
-        raise invalid_input(f"{option}: commas separate values, so write 1,000 as 1000")
+    if text is None:
+        return []
+    _refuse_thousands(option, text)
     try:
-        return list(dict.fromkeys(map(read, parts)))
+        return list(dict.fromkeys(map(read, text.split(","))))
     except ValueError:
         raise invalid_input(
             f"{option}: {text!r} is neither a number nor a list such as {example}"
         ) from None
 
 
-def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:
-    """Group fault options such as `payment.decline=0.05` by service.
-
-    The names are validated later, by the settings.
-    """
-    faults: dict[str, dict[str, Any]] = {}
-    for text in texts:
-        found = _FAULT.fullmatch(text)
-        try:
-            service, failure, number = found.groups() if found else ("", "", "")
-            value = int(number) if number.isdigit() else float(number)
-        except ValueError:
-            raise config_error(
-                f"--fault: {text!r} is not of the form payment.decline=0.05 "
-                "(service.failure=number)"
-            ) from None
-        faults.setdefault(service, {})[failure] = value
-    return faults
+def _refuse_thousands(option: str, text: str) -> None:
+    if any(_THOUSANDS.match(part) for part in text.split(",")):
+        raise invalid_input(f"{option}: commas separate values, so write 1,000 as 1000")
 
 
 def parse_share(text: str | None) -> Decimal | None:
@@ -477,55 +469,12 @@ def parse_share(text: str | None) -> Decimal | None:
         raise invalid_input(f"--stock-share: {text!r} is not a number such as 0.9") from None
 
 
-def parse_search(
-    p99_ms: float | None, warm_up_s: float | None, *, find: bool
-) -> tuple[float | None, float]:
-    """Return a capacity search's p99 bound (None without a search) and the warm-up seconds."""
-    if find:
-        return (
-            BOUND_MS if p99_ms is None else p99_ms,
-            STEP_WARM_UP_S if warm_up_s is None else warm_up_s,
-        )
-    if p99_ms is not None:
-        raise invalid_input(
-            "--p99-ms applies only to --find-capacity: add --find-capacity, or drop --p99-ms"
-        )
-    return None, warm_up_s or 0.0
-
-
 def parse_columns(texts: list[str]) -> dict[str, str]:
-    """Map standard column names to the file's own, from options such as `CustomerID=Kunde`."""
-    known = {plain_name(name): name for name in (*COLUMNS, TIME, COUNT)}
+    """Split options such as `CustomerID=Kunde`."""
     found: dict[str, str] = {}
     for text in texts:
         wanted, _, name = text.partition("=")
-        if plain_name(wanted) not in known or not name.strip():
-            message = (
-                f"--column: {text!r} is not of the form CustomerID=Kunde; the name before the = "
-                f"must be one of {', '.join(known.values())}"
-            )
-            raise invalid_input(message)
-        found[known[plain_name(wanted)]] = name.strip()
+        if plain_name(wanted) in map(plain_name, found):
+            raise invalid_input(f"--column: {wanted} is given twice: choose one name")
+        found[wanted] = name
     return found
-
-
-def parse_arrivals(
-    rate: float | None,
-    duration_s: float | None,
-    seed: int,
-    *,
-    warm_up_s: float = 0.0,
-    trace: Path | None = None,
-    table: TableFormat | None = None,
-) -> Schedule | None:
-    """Return the arrivals of an open loop, or None for a closed loop.
-
-    By default, generated arrivals last 10 s and recorded arrivals keep their own duration.
-    """
-    if trace is not None:
-        if duration_s:
-            duration_s += warm_up_s
-        return read_arrivals(trace, rate_per_s=rate, duration_s=duration_s, seed=seed, form=table)
-    if rate is None:
-        return None
-    return Arrivals(rate, (DURATION_S if duration_s is None else duration_s) + warm_up_s, seed)

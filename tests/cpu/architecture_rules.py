@@ -201,6 +201,7 @@ LAYERS = (
     "loadgen.evidence",
     "loadgen.workloads",
     "loadgen.clients",
+    "loadgen.timeline",
     "loadgen.checker",
     "loadgen.chaos",
     "loadgen.results",

@@ -12,7 +12,7 @@ import pytest
 from raytx.actors.models import REFUSALS, RefusalCode
 from raytx.actors.runtime.steps.ledger import TABLE, RowState
 from raytx.errors import CATALOGUE, ErrorCode
-from raytx.loadgen.chaos.fault_plan import ON_ACTORS, PLANNED
+from raytx.loadgen.chaos.fault_plan import PLANNED
 from raytx.orchestrator.core.state.transaction import TRANSITIONS
 from raytx.wire.messages import Kind
 
@@ -81,7 +81,7 @@ def test_the_pages_name_only_codes_that_exist() -> None:
         assert set(CODE.findall(path.read_text())) - known == set(), path.name
 
 
-def test_the_tests_page_lists_every_fault_starting_with_the_actor_faults() -> None:
+def test_the_tests_page_lists_every_fault() -> None:
     section = (
         (ROOT / "tests/README.md")
         .read_text()
@@ -91,7 +91,6 @@ def test_the_tests_page_lists_every_fault_starting_with_the_actor_faults() -> No
     first_cells = [row.split("|")[1] for row in section.splitlines() if row.startswith("| `")]
     named = [name for cell in first_cells for name in re.findall(r"`([a-z-]+)`", cell)]
     assert sorted(named) == sorted(PLANNED)
-    assert set(named[: len(ON_ACTORS)]) == ON_ACTORS
 
 
 def test_the_documented_tables_have_every_cell(generator: ModuleType) -> None:

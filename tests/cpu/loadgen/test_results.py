@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import csv
 import gzip
 import html
 import io
@@ -22,25 +23,24 @@ from raytx.cli.main import cli
 from raytx.errors import DefiniteError
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
+from raytx.loadgen.clients.ended_orders import EndedOrder
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.compare import RunComparison
-from raytx.loadgen.results.html_report import (
-    _capacity,
-    _curves,
-    _reasons,
-    _svg,
-    _utilisation,
-    write_report,
-)
+from raytx.loadgen.results.drawing import as_svg
+from raytx.loadgen.results.html_report import write_report
+from raytx.loadgen.results.output_files import OutputFiles
+from raytx.loadgen.results.run_plots import _capacity, _reasons, _utilisation, plots_of_run
 from raytx.loadgen.results.schema import (
     RESULT_SCHEMA,
     CapacityResult,
+    FaultResult,
     LoadResult,
     RateResult,
     read_results,
 )
 from raytx.loadgen.results.summary import Summary, marks_of, seconds_of
 from raytx.loadgen.results.sweep import Sweep
+from raytx.loadgen.results.sweep_plots import _curves, plots_of_sweep
 from raytx.loadgen.workloads.workload import Answer
 
 NS = 1_000_000_000
@@ -87,6 +87,7 @@ def summary(**changes):
         "check": CheckReport(),
         "seed": 1,
         "settings": {"workload": "retail", "concurrency": 4, "warm_up_s": 0.5, "data": "x"},
+        "ended": [EndedOrder("key", "place_order", 0.6, 2.7, Answer.COMMITTED)] * 4,
         "begin_ns": BEGIN_NS,
         "began_at": "2026-12-22T13:36:41+01:00",
         "capacity": CapacityResult(
@@ -139,6 +140,13 @@ def test_a_death_caused_by_an_injected_fault_is_marked_only_as_that_fault():
         {"at_s": 1.0, "what": "kill shard-0"}
     ]
     assert seconds_of(Tally(), Usage(), 0) == []
+
+
+def test_orders_stay_in_flight_through_a_second_without_a_report_of_the_driver():
+    made = Tally()
+    made.seconds[1].offered = made.seconds[2].offered = 1
+    ended = [EndedOrder("key", "buy", 0.5, 2.5, Answer.COMMITTED)]
+    assert [second["in_flight"] for second in seconds_of(made, Usage(), 0, ended)] == [1, 1, 0]
 
 
 def seconds(*samples, last=3):
@@ -326,7 +334,7 @@ def test_the_report_page_is_self_contained_and_shows_the_run(tmp_path):
     path = tmp_path / "report.html"
     write_report([result().model_copy(update={"machine": "build-3"})], path)
     page = path.read_text()
-    assert page.count("<svg") == 8
+    assert page.count("<svg") == 9
     assert "<title>raytx load retail, 2026-12-22 13:36 UTC+01:00, build-3 (" in page
     for text in (
         "Latency distribution",
@@ -478,7 +486,7 @@ def test_a_report_without_its_library_is_refused_before_anything_is_placed(tmp_p
 def test_a_file_that_cannot_be_written_is_refused_before_anything_is_placed(
     tmp_path, monkeypatch, option, place
 ):
-    monkeypatch.setattr("raytx.loadgen.load.run_load", lambda *_: pytest.fail("it was placed"))
+    monkeypatch.setattr("raytx.loadgen.load.run_plan", lambda *_: pytest.fail("it was placed"))
     ended = CliRunner().invoke(
         cli, ["load", "--data", str(tmp_path / "data"), option, str(tmp_path / place)]
     )
@@ -493,7 +501,7 @@ def test_a_file_in_a_data_directory_that_does_not_exist_yet_is_accepted(tmp_path
     def run(*_: object) -> None:
         raise PlacedError
 
-    monkeypatch.setattr("raytx.loadgen.load.run_load", run)
+    monkeypatch.setattr("raytx.loadgen.load.run_plan", run)
     data = tmp_path / "data"
     ended = CliRunner().invoke(
         cli, ["load", "--data", str(data), "--save", str(data / "result.json")]
@@ -510,11 +518,11 @@ def test_the_result_is_shown_even_if_its_files_cannot_be_written(
     page = tmp_path / "page.html"
     place.mkdir()
 
-    def run_load(_plan, _console):
+    def run_plan(_plan, _console):
         place.rmdir()
         return summary(**found)
 
-    monkeypatch.setattr("raytx.loadgen.load.run_load", run_load)
+    monkeypatch.setattr("raytx.loadgen.load.run_plan", run_plan)
     ended = CliRunner().invoke(
         cli,
         [
@@ -561,7 +569,7 @@ def test_commands_compare_and_plot_saved_results(tmp_path):
 def test_an_error_code_is_not_interpreted_as_markup_in_a_plot(code):
     found = result().model_copy(update={"aborted_by_code": {code: 1}})
     with mpl.rc_context({"text.usetex": True}):
-        assert f">{html.escape(code)}</text>" in _svg(_reasons, found)
+        assert f">{html.escape(code)}</text>" in as_svg(_reasons, found)
 
 
 def test_the_plot_has_one_bar_per_abort_reason_and_groups_the_rarest_reasons():
@@ -579,7 +587,7 @@ def test_the_plot_has_one_bar_per_abort_reason_and_groups_the_rarest_reasons():
 
 
 def test_the_axis_of_a_capacity_search_has_plain_numbers():
-    assert "$" not in _svg(_capacity, result())
+    assert "$" not in as_svg(_capacity, result())
 
 
 def test_codes_and_settings_are_not_interpreted_as_markup_in_a_terminal():
@@ -590,3 +598,94 @@ def test_codes_and_settings_are_not_interpreted_as_markup_in_a_terminal():
     console.print(found.render(), RunComparison([result(), other], "ab").render())
     text = console.export_text()
     assert [part for part in ("[/red]", "[/old].csv", "2,000,000") if part not in text] == []
+
+
+def with_faults(**values):
+    faults = {"payment": {"decline": 0.0, "transient": 0.0, "seed": 1} | values}
+    return result(settings={"concurrency": 4, "deployment": {"shards": 1, "faults": faults}})
+
+
+def printed(content):
+    console = Console(width=250, record=True, file=io.StringIO())
+    console.print(content.render())
+    return console.export_text()
+
+
+def test_a_heading_shows_the_whole_value_that_differs_and_no_other():
+    text = printed(RunComparison([with_faults(), with_faults(transient=0.203125)], "ab"))
+    assert re.search(r"payment.transient 0 .* payment.transient 0.203125", text)
+    assert "decline" not in text
+    traces = [result(settings={"trace": f"{'folder/' * 10}{day}.csv"}) for day in ("mon", "tue")]
+    assert re.search("mon.csv.*tue.csv", printed(RunComparison(traces, "ab")))
+
+
+def test_a_sweep_over_a_fault_is_plotted_against_that_fault():
+    sweep = Sweep([with_faults(decline=share) for share in (0.5, 0.0, 0.1)])
+    assert [row["payment.decline"] for row in sweep.rows()] == ["0.5", "0", "0.1"]
+    title, plot = plots_of_sweep(sweep)[0]
+    axes = Figure().subplots()
+    plot(axes, sweep)
+    assert title == "Committed orders against payment.decline"
+    assert [list(line.get_xdata()) for line in axes.lines] == [[0.0, 0.1, 0.5]]
+
+
+def test_each_fault_is_shaded_on_the_plots_and_its_text_is_escaped(tmp_path):
+    fault = FaultResult(
+        fault="partition=<b>", kind="partition", actor="<b>", begin_s=0.5, end_s=2, strikes=1
+    )
+    fault = fault.model_copy(update={"aborted_by_code": {"<i>": 3}, "first_commit_s": 0.25})
+    found = result(timeline=[fault], settings={"at": ["0.5s..2s:partition=<b>"]})
+    for _, plot in plots_of_run(found)[:4]:
+        axes = Figure().subplots()
+        plot(axes, found)
+        assert [(shade.get_x(), shade.get_width()) for shade in axes.patches] == [(0.5, 1.5)]
+    assert [row["faults"] for row in found.second_rows()] == ["partition=<b>", "partition=<b>", ""]
+    for runs in ([found], [found, found]):
+        write_report(runs, tmp_path / "page.html")
+        page = (tmp_path / "page.html").read_text()
+        assert all(text in page for text in ("3 &lt;i&gt;", "0.25 s", "2s:partition=&lt;b&gt;"))
+        assert "<i>" not in page
+        assert "=<b>" not in page
+
+
+@pytest.mark.parametrize("code", ["=1+1", "+1", "-1", "@SUM(A1)", "\t=1", " =1", "\r=1"])
+def test_a_code_does_not_become_a_formula_in_a_spreadsheet(tmp_path, code):
+    found = summary(ended=[EndedOrder('a,\n"b', "buy", 1, 2, Answer.ABORTED, code)]).result()
+    path = tmp_path / "orders.csv"
+    (write,) = OutputFiles(orders_csv=path).writers({}, [found])
+    write()
+    with path.open(newline="") as file:
+        (row,) = csv.DictReader(file)
+    assert (row["code"], row["key"], row["latency_ms"]) == (f"'{code}", 'a,\n"b', "1000")
+    assert found.order_rows()[0]["code"] == code
+
+
+@pytest.mark.parametrize("name", ["b.json", "b.html"])
+def test_a_page_never_replaces_a_result_but_shows_several(tmp_path, name):
+    files = [tmp_path / "a.json", tmp_path / name]
+    for file in files:
+        file.write_text(json.dumps(SAVED))
+    words = ["load", "report", *map(str, files)]
+    assert CliRunner().invoke(cli, words).exit_code == 2
+    assert json.loads(files[1].read_text()) == json.loads(files[0].read_text())
+    page = tmp_path / "page.html"
+    page.write_text("<!doctype html>")
+    assert CliRunner().invoke(cli, [*words, str(page)]).exit_code == 0
+    assert all(f">{file}</td>" in page.read_text() for file in files)
+
+
+def test_a_result_without_the_newer_fields_still_opens(tmp_path):
+    newer = {"committed_per_s", "committed_latency_ms", "aborted_latency_ms", "step_retries"}
+    newer |= {"timeline", "failures", "interrupted"}
+    plain = {
+        name: value
+        for name, value in summary(check=broken()).to_json().items()
+        if name not in newer
+    }
+    path = tmp_path / "old.json"
+    path.write_text(json.dumps(plain))
+    (old,) = read_results(path)
+    assert old.committed_per_s == 1.5
+    assert old.why_not_ok == ["K key: lost"]
+    write_report([old, result()], tmp_path / "page.html")
+    assert "K key: lost" in (tmp_path / "page.html").read_text()

@@ -176,7 +176,6 @@ def test_uniform_orders_cover_all_skus_and_hot_orders_use_a_single_sku():
         ({"workload": "a:b", "stock_share": Decimal(1)}, "--stock-share"),
         ({"stock_share": Decimal(1), "duration_s": 1.0}, "--orders too"),
         ({"duration_s": 0.0}, "--duration"),
-        ({"processes": 2, "chaos": "usual"}, "--chaos"),
         ({"processes": 2, "returns": True, "trace": Path("x")}, "--returns"),
         ({"orders": 3, "processes": 5}, "--orders: 3 is too few for --processes 5"),
         ({"concurrency": 1, "processes": 4}, "--concurrency: 1 is too low for --processes 4"),

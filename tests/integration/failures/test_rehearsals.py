@@ -27,6 +27,7 @@ from raytx import (
     connect,
 )
 from raytx.storage.engines import place_at
+from raytx.wire.statuses import read_statuses
 from signals import send_signal
 
 REHEARSAL = Settings(rehearsal=True)
@@ -67,6 +68,11 @@ def code_of_order(client):
 
 def active_faults(client):
     return {one["role"]: one["faults"] for one in client.deployment.statuses() if one.get("faults")}
+
+
+def with_timed_faults(client):
+    statuses = read_statuses(client.deployment.statuses())
+    return {report.fault.actor for status in statuses for report in status.timed_faults}
 
 
 def kill(client, name):
@@ -167,12 +173,13 @@ def test_a_load_leaves_the_faults_as_it_found_them(postgres_url, ending):
         ChildProcess(command, stdout=subprocess.PIPE, text=True) as load,
     ):
         if ending:
-            until(lambda: active_faults(client).keys(), {"payment", "shipping"})
+            until(lambda: with_timed_faults(client), {"service-payment", "service-shipping"})
             send_signal(load, ending)
         output, _ = load.communicate(timeout=WAIT_S)
         assert bool(load.returncode) == bool(ending)
         assert ending or "SIMULATED_DECLINE" in output
         assert active_faults(client) == found
+        assert not with_timed_faults(client)
 
 
 class Notes(DatabaseService):

@@ -17,6 +17,7 @@ import pytest
 
 from integration.shop import running
 from manual import ROOT
+from raytx import Settings
 from raytx.loadgen.clients.history import read_history
 from raytx.testing.disk.sync_shim import can_build
 
@@ -74,7 +75,7 @@ def test_two_databases_agree_after_crashes_and_ended_connections(postgres_instal
 
 
 def test_faults_are_injected_while_a_load_runs(head, tmp_path):
-    with running(tmp_path / "data", "raytx.actors.shop:app"):
+    with running(tmp_path / "data", "raytx.actors.shop:app", Settings(rehearsal=True)):
         ended = raytx(
             "load",
             "--orders",

@@ -138,7 +138,7 @@ def test_each_check_finds_its_problem(postgres_url, facts, expected):
     [
         ("chaos --faults kill,slow-disk", "slow-disk need database files"),
         ("chaos --disk-mb 512", "full-disk need database files"),
-        ("load --chaos faults=strace", "strace need database files"),
+        ("load --chaos faults=strace", "'strace' is not available here"),
         ("chaos --failovers 1", "starts its own servers"),
         ("chaos --lag-ms 5", "needs --failovers"),
     ],

@@ -154,3 +154,45 @@ def test_a_rate_that_passed_only_once_is_not_reported_as_the_capacity():
     with pytest.raises(DefiniteError, match="ms even at 2 orders/s"):
         search(deployment)
     assert deployment.plans[-1].arrivals.rate_per_s >= 2
+
+
+class Aborting(Deployment):
+    """Aborts the orders above its capacity at once, and refuses a share of them at any rate."""
+
+    def __init__(self, knee, code, refused_share=0.0, refusal="OUT_OF_STOCK"):
+        super().__init__(10 * knee, closed=3 * knee)
+        self.limit = knee
+        self.code = code
+        self.refused_share = refused_share
+        self.refusal = refusal
+
+    def run(self, plan):
+        placed = super().run(plan)
+        counts = placed.tally.by_flow["place_order"]
+        surplus = max(0, counts.committed - int(self.limit * placed.tally.window_s))
+        refused = int((counts.committed - surplus) * self.refused_share)
+        counts.add(Answer.COMMITTED, "", -surplus - refused)
+        counts.add(Answer.ABORTED, self.code, surplus)
+        counts.add(Answer.ABORTED, self.refusal, refused)
+        return placed
+
+
+@pytest.mark.parametrize(
+    "deployment",
+    [
+        Aborting(400, "E_TIMEOUT"),
+        Aborting(400, "TOO_BUSY"),
+        Aborting(400, "E_TIMEOUT", refused_share=0.2),
+        Aborting(400, "E_TIMEOUT", refused_share=0.5, refusal="SIMULATED_DECLINE"),
+    ],
+)
+def test_a_rate_at_which_the_load_makes_orders_abort_does_not_hold(deployment):
+    assert 400 / 1.06 <= search(deployment).rate_per_s <= 400 * 1.02
+
+
+@pytest.mark.parametrize("code", ["E_TIMEOUT", "TOO_BUSY"])
+def test_a_search_in_which_every_order_aborts_names_the_code(code):
+    deployment = Aborting(40, code)
+    deployment.limit = 0
+    with pytest.raises(DefiniteError, match=f"abort even at 2 orders/s, mostly with {code}"):
+        search(deployment)

@@ -11,19 +11,14 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from polling import until
 from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.definitions.settings import Settings
 from raytx.errors import DefiniteError, IndefiniteError
 from raytx.loadgen import load, place
-from raytx.loadgen.chaos import during_load
 from raytx.loadgen.clients.arrivals import Arrivals
-from raytx.loadgen.load import run_load
+from raytx.loadgen.load import run_plan
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import CapacityResult
-from raytx.storage.data_directory import DataDirectory
-from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord
-from raytx.storage.processes import this_process
 from unit.actors.shop.shop_in_process import Shop
 
 
@@ -40,7 +35,6 @@ class Client:
             settings=Settings(),
             owned=True,
             record=SimpleNamespace(is_without_ray=False),
-            data_dir=shop.path,
             statuses=list,
         )
 
@@ -85,7 +79,7 @@ class Run:
         return self.console.file.getvalue()
 
     def load(self, **values):
-        return run_load(
+        return run_plan(
             LoadPlan(
                 **{"data": self.path, "app": "raytx.actors.shop:app", "concurrency": 2, **values}
             ),
@@ -193,58 +187,6 @@ def test_nothing_is_checked_if_the_deployment_was_never_reached(run, monkeypatch
     with pytest.raises(IndefiniteError):
         run.load(orders=20)
     assert run.said == ""
-
-
-def test_seed_data_is_loaded_before_any_fault(run, monkeypatch):
-    begun_at = []
-
-    @contextmanager
-    def inject(_text, _deployment, _console):
-        begun_at.append(list(run.keys))
-        yield (
-            SimpleNamespace(watch=lambda _key, _began_ns, _ended_ns: None),
-            during_load.ChaosSummary(),
-        )
-
-    monkeypatch.setattr(load, "inject_during_load", inject)
-    summary = run.load(orders=5, chaos="seed=1,seconds=20,faults=kill")
-    assert summary.chaos.faults == []
-    assert all("-books-" in key for key in begun_at[0])
-    assert len(begun_at[0]) == len(run.keys) - 5 > 0
-
-
-def test_faults_begin_with_the_first_outcome(tmp_path):
-    DataDirectory(tmp_path).write_record(
-        DeploymentRecord(
-            DIRECTORY_SCHEMA,
-            protocol=1,
-            state="serving",
-            namespace="space",
-            run="run",
-            app="a:b",
-            app_path=[],
-            settings={},
-            owner=this_process(),
-            keeper=False,
-            services=["inventory"],
-            shards=1,
-        )
-    )
-    deployment = SimpleNamespace(
-        data_dir=tmp_path,
-        settings=Settings(),
-        actor=raises(IndefiniteError("E_UNREACHABLE", "gone")),
-    )
-    with during_load.inject_during_load(
-        "seed=1,seconds=20,faults=ray-kill", deployment, Console(file=io.StringIO())
-    ) as (outcomes, summary):
-        pause_s = summary.plan.steps[0].pause_ms / 1_000
-        time.sleep(pause_s + 0.1)
-        assert summary.faults == []
-        outcome_ns = time.perf_counter_ns()
-        outcomes.watch("key", outcome_ns - 5, outcome_ns)
-        until(lambda: summary.faults)
-    assert summary.faults[0].at_ns > outcome_ns
 
 
 def test_a_run_too_short_for_any_fault_is_refused_before_any_order_is_placed(run):

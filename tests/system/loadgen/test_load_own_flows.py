@@ -9,7 +9,7 @@ from polling import until
 from raytx import TransactionQuery, connect
 from raytx.cli.main import cli
 from raytx.loadgen.clients.loop import Loop
-from system.loadgen import namesake, plain_values, visits
+from system.loadgen import namesake, plain_values, reviews, visits
 
 
 @pytest.fixture
@@ -84,3 +84,15 @@ def test_a_service_whose_handlers_take_plain_values_is_replayed(tmp_path):
     result = json.loads(CliRunner().invoke(cli, words, catch_exceptions=False).stdout)
     assert result["history"]["findings"] == {}
     assert result["history"]["counts"]["transitions_replayed"] == 4 * 2 + 2 * 5
+
+
+def test_events_reach_the_flows_that_an_order_starts(tmp_path):
+    words = ["load", f"--data={tmp_path}/data", f"--workload={reviews.__name__}:submit", "--json"]
+    words += ["--in-process", "--orders=3", "--event=approval=true", "--event=receipt"]
+    done = CliRunner().invoke(cli, words, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    result = json.loads(done.stdout)
+    assert result["notes"][-2:] == [
+        f"children in flow {flow}: 3 committed" for flow in ("archive", "review")
+    ]
+    assert result["settings"]["events"] == ["approval=true", "receipt"]

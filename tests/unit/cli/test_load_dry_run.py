@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from raytx.cli.load import parse_columns
 from raytx.cli.main import cli
 from raytx.errors import DefiniteError
+from raytx.loadgen.load_options import standard_columns
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.baskets import Basket
 
@@ -138,7 +139,7 @@ def test_an_unknown_column_name_is_refused(text):
     with pytest.raises(
         DefiniteError, match=r"--column: .*CustomerID=Kunde.*InvoiceNo.*time, count"
     ):
-        parse_columns([text])
+        standard_columns(parse_columns([text]))
 
 
 def test_a_trace_is_read_once_and_split_among_the_processes(tmp_path):

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from raytx.cli.load import parse_arrivals, parse_faults, parse_search, parse_share
+from raytx.cli.load import parse_faults, parse_share
 from raytx.definitions.settings import Settings, Transport
 from raytx.errors import DefiniteError
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.load import check_attached
+from raytx.loadgen.load_options import by_service, parse_arrivals, parse_search
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.retail import LineRange, parse_lines
 
@@ -22,11 +23,15 @@ def plan(**values) -> LoadPlan:
 
 def test_faults_are_grouped_by_service_and_integers_stay_integers():
     texts = ["payment.decline=0.05", "payment.latency_ms=20", "inventory.hang=0.1"]
-    assert parse_faults(texts) == {
-        "payment": {"decline": 0.05, "latency_ms": 20},
-        "inventory": {"hang": 0.1},
-    }
-    assert plan(faults=parse_faults(texts), seed=9).settings().faults["payment"].seed == 9
+    (faults,) = map(by_service, parse_faults(texts))
+    assert faults == {"payment": {"decline": 0.05, "latency_ms": 20}, "inventory": {"hang": 0.1}}
+    assert plan(faults=faults, seed=9).seeded_faults["payment"]["seed"] == 9
+
+
+def test_lists_of_faults_give_every_combination():
+    assert parse_faults(["a.hang=0,0.5,0", "b.decline=0.1,1"]) == [
+        {"a.hang": hang, "b.decline": decline} for hang in (0, 0.5) for decline in (0.1, 1)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -42,7 +47,7 @@ def test_a_malformed_fault_is_refused(text):
 @pytest.mark.parametrize("faults", [{"payment": {"declin": 0.1}}, {"payment": {"decline": 1.5}}])
 def test_an_unknown_or_impossible_fault_is_refused(faults):
     with pytest.raises(DefiniteError, match=r"faults\.payment"):
-        plan(faults=faults).settings()
+        plan(faults=faults).check()
 
 
 @pytest.mark.parametrize(

@@ -212,7 +212,7 @@ def test_the_progress_line_shows_rate_latency_reasons_and_recoveries():
     done, line = describe(made, 7, 100, 2)
     assert done == 6
     assert (
-        line == "6 of 100: 6/s, p50 1.5 p99 999.4 ms, 0 committed, 6 aborted (CODE 6), "
+        line == "6 of 100: 0 committed/s, p50 1.5 p99 999.4 ms, 0 committed, 6 aborted (CODE 6), "
         "7 in flight, 2 recovered"
     )
     assert describe(Tally(), 0, None, 0)[1] == "0, 0 committed, 0 aborted, 0 in flight"

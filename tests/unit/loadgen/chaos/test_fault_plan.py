@@ -12,7 +12,6 @@ from raytx.loadgen.chaos.fault_plan import (
     DEPLOYS,
     DISK_KINDS,
     HEAD,
-    ON_ACTORS,
     ONE_ACTOR,
     PLANNED,
     SERVER_KINDS,
@@ -88,7 +87,7 @@ def test_a_plan_has_only_the_requested_faults():
         FaultKind.ALL
     }
     assert {step.kind for step in make_plan(1, 30, ACTORS, HEAD).steps} == set(HEAD)
-    assert not {step.kind for step in make_plan(1, 60, ACTORS, ON_ACTORS).steps} - ON_ACTORS
+    assert not {step.kind for step in make_plan(1, 60, ACTORS, ONE_ACTOR).steps} - ONE_ACTOR
 
 
 def test_deploys_alternate_and_leave_the_other_faults_as_they_were():
@@ -107,4 +106,4 @@ def test_fault_kinds_are_parsed_by_their_displayed_names():
     assert parse_kinds("kill, all", PLANNED) == {FaultKind.KILL, FaultKind.ALL}
     assert parse_kinds(None, PLANNED) is None
     with pytest.raises(DefiniteError, match=r"'gcs'.*kill"):
-        parse_kinds("kill,gcs", ON_ACTORS)
+        parse_kinds("kill,gcs", ONE_ACTOR)

@@ -26,8 +26,6 @@ from raytx.loadgen.chaos.chaos_workload import (
     Probes,
     scarce_seed_inputs,
 )
-from raytx.loadgen.chaos.during_load import PlanText
-from raytx.loadgen.chaos.fault_plan import ON_ACTORS, FaultKind
 from raytx.loadgen.chaos.faults import Failovers, KilledNodes, PlannedFaults
 from raytx.loadgen.chaos.load_process import OutcomeCounts
 from raytx.loadgen.chaos.options import ChaosOptions
@@ -201,26 +199,6 @@ def test_events_are_sent_at_once_later_or_never(tmp_path, monkeypatch):
     assert [(one.key, one.outcome) for one in signals] == [
         (key, Heard.COMMITTED) for key in client.signalled
     ]
-
-
-@pytest.mark.parametrize(
-    ("text", "parsed"),
-    [
-        ("usual", PlanText()),
-        ("seed=7", PlanText(seed=7)),
-        ("seed=7,seconds=30,faults=kill+stop", PlanText(7, 30.0, "kill,stop")),
-    ],
-)
-def test_a_plan_is_printed_as_text(text, parsed):
-    assert PlanText.parse(text) == parsed
-    kinds = {step.kind for step in parsed.plan(["log", "payment", "shard-0"]).steps}
-    assert kinds <= ({FaultKind.KILL, FaultKind.STOP} if parsed.faults else ON_ACTORS)
-
-
-@pytest.mark.parametrize("text", ["", "seed", "seed=x", "minutes=3", "faults=gcs", "faults=all"])
-def test_a_plan_that_cannot_be_read_is_refused(text):
-    with pytest.raises(DefiniteError):
-        PlanText.parse(text)
 
 
 SHOP = "raytx.actors.shop:app"

@@ -7,9 +7,9 @@ from itertools import pairwise
 
 import pytest
 
-from raytx.cli.load import parse_arrivals
 from raytx.errors import DefiniteError
 from raytx.loadgen.clients.arrivals import NS, Arrivals, read_arrivals
+from raytx.loadgen.load_options import parse_arrivals
 
 
 def trace(tmp_path, text, name="arrivals.csv"):
