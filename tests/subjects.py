@@ -178,6 +178,8 @@ ALWAYS_IN_GATE = (
     "integration/examples/test_readme.py::test_the_driver",
     "integration/failures/test_kills.py",
     "integration/failures/test_timed_faults.py",
+    "integration/load_generator/test_timeline.py::test_a_provider",
+    "integration/load_generator/test_timeline.py::test_the_shop",
     "integration/starting/test_web_workers.py",
     "simulation/databases/test_direct",
     "simulation/providers/test_call_priorities.py",
