@@ -46,6 +46,7 @@ SECTIONS: Final = {
     "Testing": """testing.given testing.Scenario testing.Ended testing.FinalState
         testing.ServiceBench testing.SqlServiceBench testing.provider_books testing.check_app
         testing.with_fakes testing.temporary_databases testing.load_project testing.Project""",
+    "Load tests": "loadgen.run_load loadgen.LoadOptions loadgen.LoadResult",
     "HTTP API": "serve.create_app serve.Token serve.ray_serve_app serve.error_response",
     "Web middleware": "raytx_web.Join raytx_web.after_commit",
     "Operators": "Operator TransactionQuery TransactionSummary",
@@ -59,6 +60,7 @@ SECTIONS: Final = {
 RETURNED: Final = {
     "BatchProgress",
     "Client",
+    "LoadResult",
     "Project",
     "Handle",
     "QueryHandle",

@@ -191,13 +191,16 @@ def test_the_travel_agency_runs_on_ray(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_readme_runs_the_shop_on_ray_under_load(tmp_path: Path) -> None:
-    block = block_with("--orders 1000")
+def test_the_readme_runs_the_shop_on_ray_through_faults(tmp_path: Path) -> None:
+    shorter = {"200 --duration 60": "20 --duration 8", "10s..20s": "1s..2s"}
+    shorter |= {"30s": "3s", "40s..50s": "4s..8s"}
     with Shell(tmp_path) as shell:
-        shell.stop_later("shop-data")
-        printed = shell.follow("--orders 1000", {"1000": "50"})
-    assert shows(printed, re.sub(r"(?m)^\$ .*\n", "", block)), printed
-    assert "dashboard   http://127.0.0.1:" in printed
+        shell.stop_later("raytx-data")
+        assert "dashboard   http://127.0.0.1:" in shell.run("raytx up --set rehearsal=true")
+        printed = shell.follow("--report study.html", shorter)
+    shown = re.sub(r"(?m)^\$ .*\n", "", block_with("--report study.html").replace("\\\n", ""))
+    assert shows(printed, shown), printed
+    assert "kill=log" in (tmp_path / "study.html").read_text()
 
 
 @pytest.mark.slow

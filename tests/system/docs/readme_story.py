@@ -37,7 +37,8 @@ SIGNS = {
 
 def follow_commands(shell, page):
     for block in blocks("console", page):
-        for command, shown in re.findall(r"(?ms)^\$ ([^\n]*)\n(.*?)(?=^\$ |\Z)", block):
+        joined = block.replace("\\\n", "")
+        for command, shown in re.findall(r"(?ms)^\$ ([^\n]*)\n(.*?)(?=^\$ |\Z)", joined):
             printed = shell.run(command)
             assert shows(printed, shown), f"{command}\n{printed}"
 

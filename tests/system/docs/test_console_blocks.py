@@ -113,6 +113,18 @@ def test_the_shop_is_watched_and_loaded(tmp_path):
         )
 
 
+def test_a_sweep_over_faults_and_a_timeline_write_their_reports(shell):
+    shorter = {"--data D --rate 100": "--data D --in-process --orders 5 --lines 1"}
+    assert "ok in all 6 runs" in shell.follow("--report faults.html", shorter)
+    shorter = {
+        "100 --duration 30": "20 --duration 4 --in-process",
+        "5s..10s:freeze": "0s..2s:partition",
+    }
+    shorter |= {"15s..25s": "2s..4s"}
+    assert "backlog" in shell.follow("--report freeze.html", shorter)
+    assert (shell.folder / "orders.csv").read_text().startswith("run,key,flow,")
+
+
 def test_a_rehearsal_moves_to_postgresql(postgres_installed, shell):
     server = shell.enter_context(PostgresServer())
     for statement in block_with("CREATE ROLE shop").splitlines():
