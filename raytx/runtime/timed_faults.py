@@ -163,7 +163,9 @@ class TimedFaults:
     def _log(self, event: str, fault: TimedFault) -> None:
         if fault.actor == self.actor:
             values: dict[str, Any] = {"faults": fault.values} if fault.values else {}
-            log_event(event, level="WARNING", status=fault.kind, **values)
+            # A load renews its lasting simulated failures every few seconds.
+            level = "INFO" if fault.values else "WARNING"
+            log_event(event, level=level, status=fault.kind, **values)
 
     def _strike_process(self, entry: _Entry) -> None:
         loop = asyncio.get_running_loop()

@@ -19,6 +19,7 @@ from raytx.values.value_types import BEGINS_EXACT
 PARTITIONS = 256
 ID_LENGTH = 32
 _TIME_LENGTH = 12
+_COUNTER_LENGTH = 10
 _TIME = slice(0, 12)
 _PARTITION = slice(12, 14)
 _EPOCH = slice(14, 22)
@@ -44,6 +45,11 @@ def partition_of_key(key: str) -> int:
     digest = _PARTITION_HASH.copy()
     digest.update(key.encode())
     return digest.digest()[0]
+
+
+def counter_digits(transaction: str) -> str:
+    """Return the end of an id, which counts the transactions that its shard has begun."""
+    return transaction[-_COUNTER_LENGTH:]
 
 
 def fingerprint_of(flow: str, payload: bytes) -> bytes:

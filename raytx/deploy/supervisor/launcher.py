@@ -47,7 +47,7 @@ _POLL_S = 0.05
 # Calls to `exchange` block inside the actor, so it must allow many concurrent calls.
 _CONCURRENCY = 10_000
 # Calls in this group run in a thread of their own, even while the actor's event loop is busy.
-PULSE_GROUP = "pulse"
+_PULSE_GROUP = "pulse"
 # The fraction of a node's resource that an actor requests. The resource only selects the node, and
 # is not meant as a limit.
 _RESOURCE_SHARE = 0.001
@@ -68,6 +68,11 @@ def statuses_of(record: DeploymentRecord, timeout_s: float) -> list[SentStatus]:
             handles[name] = find_actor(record.namespace, name)
     found = dict(_ask(handles, timeout_s))
     return [found.get(name) or unreachable(name, "") for name in names]
+
+
+def ask_for_pulse(namespace: str, name: str) -> Any:
+    """Return Ray's reference to the answer of `Actor.pulse`, or raise E_UNREACHABLE."""
+    return find_actor(namespace, name).pulse.options(concurrency_group=_PULSE_GROUP).remote()
 
 
 def node_of(namespace: str, name: str) -> str:
@@ -343,7 +348,7 @@ class Launcher:
 @cache
 def _remote_class(actor_class: type) -> Any:
     """Wrap a class only once, because Ray disassembles and exports every new wrapper."""
-    return ray.remote(concurrency_groups={PULSE_GROUP: 1})(actor_class)
+    return ray.remote(concurrency_groups={_PULSE_GROUP: 1})(actor_class)
 
 
 def _refusal(name: str, status: ActorStatus) -> DefiniteError:

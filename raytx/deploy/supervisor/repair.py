@@ -14,10 +14,10 @@ from typing import Any, Final
 import ray
 from ray.exceptions import GetTimeoutError, RayError
 
-from raytx.deploy.processes.ray_head import find_actor, first_line, has_actor, kill_actors
+from raytx.deploy.processes.ray_head import first_line, has_actor, kill_actors
 from raytx.deploy.record import KILL_S_MAX, actor_names
 from raytx.deploy.supervisor.frozen_actors import FrozenActors
-from raytx.deploy.supervisor.launcher import PULSE_GROUP, Launcher
+from raytx.deploy.supervisor.launcher import Launcher, ask_for_pulse
 from raytx.errors import IndefiniteError
 from raytx.patience import slowdown
 from raytx.rpc.ray_calls import namespace_of
@@ -119,8 +119,7 @@ class ActorRepair:
                 # The actor has died, and its successor starts with a clean record.
                 pass
             with suppress(IndefiniteError):
-                pulse = find_actor(*key).pulse.options(concurrency_group=PULSE_GROUP)
-                self._pulses[key] = pulse.remote()
+                self._pulses[key] = ask_for_pulse(*key)
         return found
 
     def _kill_frozen(self, namespace: str, name: str) -> None:
