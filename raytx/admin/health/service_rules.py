@@ -64,7 +64,7 @@ def timed_faults(observed: Observed) -> Iterator[Advice]:
 
 
 def _settings_text(values: Mapping[str, float]) -> str:
-    return ", ".join(f"{name}={value:g}" for name, value in values.items())
+    return ", ".join(f"{name}={value:g}" for name, value in values.items() if name != "seed")
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:
