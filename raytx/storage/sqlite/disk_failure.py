@@ -191,7 +191,6 @@ class ReservedSpace:
         if not self.held or not self._size:
             return False
         self.held = False
-        self._due_ms = 0
         self._files.remove(self._path)
         log_event(
             "disk_full",
@@ -205,13 +204,13 @@ class ReservedSpace:
     def is_due(self, now_ms: int) -> bool:
         """Whether to try reserving the space again.
 
-        This is due once a second, but not immediately after a release. The call sets the next time.
+        This is due a second after the write that released the space, and then once a second. Call
+        it before each write, because the call sets the next time.
         """
-        if self.held or self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
+        if not self.held and self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
             return False
-        first = not self._due_ms
         self._due_ms = now_ms + REFILL_EVERY_MS
-        return not first
+        return not self.held
 
     def refill(self) -> bool:
         self.held = self._reserve()

@@ -91,6 +91,15 @@ def test_work_resumes_and_the_space_is_reserved_again(occurred) -> None:
     occurred("full_disk")
 
 
+def test_the_first_order_after_a_quiet_time_finds_the_room() -> None:
+    disk, shard, _ = full_log()
+    new = [begun(shard.id(), f"new{number}", BIG) for number in range(100)]
+    assert "FULL" in statuses(shard.append(*new))
+    disk.capacity = None
+    later = NOW + 8 * REFILL_EVERY_MS
+    assert statuses(shard.append(begun(shard.id(), "later"), now_ms=later)) == ["STORED"]
+
+
 def test_work_resumes_only_when_all_space_can_be_reserved() -> None:
     disk, shard, txns = full_log()
     fill(disk, shard)
