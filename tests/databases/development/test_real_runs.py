@@ -32,6 +32,8 @@ from raytx import (
     SqlService,
     Tx,
 )
+from raytx.actors import shop
+from raytx.cli.testing import _heading
 from raytx.lending.silence import watcher
 from raytx.lending.watched_threads import WATCHED
 from raytx.storage.postgres.url import find_url
@@ -195,6 +197,16 @@ def test_the_contract_check_of_direct_steps_uses_no_prepared_transaction(raytx_t
     told = raytx_test(App(flows=[hire]), parts=("contract",), postgres=find_url(postgres.url))
     assert told["ok"]
     assert b"PREPARE" not in log.read_bytes()[known:]
+
+
+def test_only_flows_that_get_schedules_have_them_announced(monkeypatch, tmp_path):
+    def heading(app):
+        monkeypatch.setitem(sys.modules, "boats_app", module := ModuleType("boats_app"))
+        module.app = app
+        return _heading(CheckPlan("boats_app:app", schema=tmp_path))
+
+    assert "schedules" not in heading(app_of())
+    assert "2,000 schedules" in heading(shop.app)
 
 
 @on_postgres
