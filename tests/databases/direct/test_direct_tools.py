@@ -6,9 +6,9 @@ from types import ModuleType
 import pytest
 
 from databases.banks import SCHEMA, Cards, Script
-from databases.tills import A_DAY, JOURNAL, DirectTill, Till
+from databases.tills import A_DAY, JOURNAL, DirectTill, Till, failing
 from polling import WAIT_S, until
-from raytx import App, DefiniteError, Flow
+from raytx import App, DefiniteError, Flow, RetryPolicy
 from raytx.doctor.own_databases import SLOTS, examine_servers
 from raytx.storage.postgres.url import find_url
 from raytx.testing.contract import flows
@@ -35,6 +35,28 @@ def test_a_direct_step_is_never_shown_as_prepared_or_held(rig, till, ops):
         assert not [word for word in ("prepared", "held", "holds") if word in text]
     rig.client.cancel(key="order").applied().answer(WAIT_S)
     until(lambda: states(ops), ["ROLLED_BACK", "KEPT"])
+
+
+@pytest.mark.parametrize("oldest", ["east.take", "cards.charge"])
+def test_a_step_is_shown_as_undone_while_an_older_rollback_is_parked(rig, till, ops, oldest):
+    async def rollback_charge(self, call, request: str, result: str | None) -> None:
+        raise RuntimeError("planted")
+
+    async def order(tx):
+        thrice = RetryPolicy(attempts_max=3, attempt_timeout_ms=60_000)
+        await tx.step(oldest, 10 if oldest == "east.take" else "card", finish_retry=thrice)
+        await tx.step("east.take", 20)
+        await tx.sleep(A_DAY)
+
+    till.hooks["undo 10 (90, E_CANCELLED)"] = failing()
+    rig.cards = type("BrokenCards", (Cards,), {"rollback_charge": rollback_charge})()
+    rig.submit(order, key="order").waiting().answer(WAIT_S)
+    rig.client.cancel(key="order")
+    ops.await_parking()
+    shown = ops.command("show", "order")
+    assert shown["steps"][0]["state"] != "ROLLED_BACK"
+    assert shown["steps"][1]["state"] == "ROLLED_BACK"
+    assert shown["steps"][0]["attempts"] == shown["tracebacks"][0]["attempt"]
 
 
 def test_an_erasure_reaches_the_request_and_mentions_the_barriers(rig, till, ops):
