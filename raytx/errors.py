@@ -82,6 +82,16 @@ class OverloadedError(RefusedForNowError):
         return type(self), (self.message, self.retry_after_ms), self.__dict__
 
 
+# A validator that raises one of these has not judged the input.
+PASSING_ERRORS: Final = (
+    ConnectionError,
+    TimeoutError,
+    MemoryError,
+    IndefiniteError,
+    RefusedForNowError,
+)
+
+
 class MissingResultsError(RaytxError, KeyError):
     """The result does not exist: the transaction aborted, or its results have been purged.
 

@@ -7,7 +7,7 @@ the settings of the program itself, or of another app.
 import decimal
 from typing import Any
 
-_STANDARD = decimal.Context(
+STANDARD = decimal.Context(
     prec=28,
     rounding=decimal.ROUND_HALF_EVEN,
     Emin=-999_999,
@@ -74,4 +74,4 @@ def context_with(settings: dict[str, Any]) -> decimal.Context:
 
 
 def _is_standard(context: decimal.Context) -> bool:
-    return settings_of(context) == settings_of(_STANDARD)
+    return settings_of(context) == settings_of(STANDARD)

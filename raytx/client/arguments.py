@@ -241,7 +241,7 @@ def checked_query(
     options: Collection[str] = (),
 ) -> SnapshotQuery:
     # A lazy client knows only its own app until it has reached the deployment.
-    services = deployment.record.services or [*deployment.app.by_service]
+    services = deployment.record.services or [*deployment.app_or_outline().by_service]
     model = None
     if callable(service):
         first = name
@@ -261,7 +261,8 @@ def checked_query(
         request = request_of(arguments)
         # An empty dictionary is also the request of a query without arguments.
         count = None if isinstance(request, dict) and not request else len(arguments)
-    if service not in services:
+    is_known = service in services if services or deployment.run else isinstance(service, str)
+    if not is_known:
         raise unknown_name("service", str(service), services)
     if not isinstance(name, str) or not is_encodable(name):
         raise invalid_input(

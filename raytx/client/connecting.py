@@ -7,7 +7,6 @@ import sys
 import time
 from pathlib import Path
 
-from raytx.app_code.user_code import use_decimal_context
 from raytx.application.app import App, app_module_being_loaded, load_app
 from raytx.client.client import Client
 from raytx.client.green_threads import refuse_green_threads
@@ -33,7 +32,6 @@ from raytx.deploy.connection.attachment import (
 from raytx.deploy.connection.awaited import AwaitedDeployment
 from raytx.deploy.gateway_client import REJOIN_S
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
-from raytx.deploy.input_rules import decimal_context_of
 from raytx.deploy.record import poll, still_starting
 from raytx.deploy.reloads.reload import reload_code
 from raytx.deploy.successor import COPIED
@@ -77,20 +75,19 @@ def connect(
         data: the data directory, or a PostgreSQL URL.
         app: the app's import path (`package.module:attribute`), or the `App` itself, which cannot
             start a deployment on Ray. It is required on the first start. If the data last ran from
-            an `App`, it is also required for the next start, and to submit orders.
+            an `App`, it is also required for the next start. A client that joins needs no app.
         settings: the `Settings` to use if this call starts the deployment. The default is the
             settings of the last start. If a deployment is running with other settings, `connect`
             warns you, or raises E_CONFIG if that deployment lacks your `faults` or `rehearsal`.
         address: the Ray cluster on which to start the deployment; by default, a private local
-            cluster.
+            cluster. After `ray.init()`, "auto" is the cluster of this program.
         in_process: whether to run the deployment in this process, without Ray, until this process
             closes its last client. `RAYTX_IN_PROCESS=1` makes this the default, provided that no
             `address` is given and no deployment is running.
         start: whether to start the deployment if none is running. With False, the call only joins
             a deployment, and `settings`, `address` and `in_process` must be omitted.
         lazy: with `start=False`, whether to return a client even if the deployment or PostgreSQL is
-            down. The client then connects in the background, and its requests wait. Without `app`,
-            they raise E_UNREACHABLE until it has connected for the first time.
+            down. The client then connects in the background, and its requests wait.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
@@ -98,8 +95,8 @@ def connect(
             and `start` is False, unless `lazy` is True.
 
     Note:
-        Connecting may import the app, so the calling program needs any environment variables that
-        the app reads on import. The program need not run on a node of the Ray cluster.
+        `connect` imports the app only if you pass `app`, or if it may have to run the deployment.
+        The program need not run on a node of the Ray cluster.
 
         To deploy an edit from the program that started the deployment, reload the app's module with
         `importlib.reload`, and connect again. That program may have a Ray connection of its own.
@@ -175,9 +172,7 @@ def _join(directory: Path, app: str | App | None, *, is_lazy: bool) -> Client:
             raise
         found = found or (load_app(path) if path else None)
         deployment = AwaitedDeployment(place, path or "", found, given or path)
-        if found is None:
-            return Client(deployment, only_joins=True, hands_over=True, is_lazy=True)
-    use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+    deployment.use_decimals()
     return Client(deployment, only_joins=True, hands_over=True, is_lazy=is_lazy)
 
 
@@ -243,7 +238,7 @@ def _join_as_standby(
         return _connect_to_other_process(directory, app, settings, address=None)
     try:
         deployment = join_running(place_at(directory), named_app(app)[0], _as_object(app))
-        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+        deployment.use_decimals()
         # An app without an import path exists only in the program that runs it.
         standby = Standby(deployment, settings) if deployment.app_path else None
         if standby is not None:
@@ -268,7 +263,7 @@ def connect_in_process(
         is_object=isinstance(app, App),
     )
     try:
-        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+        deployment.use_decimals()
         return Client(deployment, hands_over=True)
     except BaseException:
         deployment.detach()
@@ -336,7 +331,7 @@ def _connect_to_other_process(
         deployment = attach_or_start(
             directory, app_path, found, settings, address=address, is_object=isinstance(app, App)
         )
-        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+        deployment.use_decimals()
         try:
             return Client(deployment, hands_over=True)
         except IndefiniteError:
@@ -370,8 +365,8 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
     edited = _not_reloaded(code) if deployment.owned else code.changed()
     if not edited:
         return
-    is_redefined = _STARTED.get(record.owner, deployment.app) is not deployment.app
-    if may_deploy and is_redefined and not record.is_without_ray:
+    is_redefined = may_deploy and _STARTED.get(record.owner, deployment.app) is not deployment.app
+    if is_redefined and not record.is_without_ray:
         reload_code(place, warn=_warn)
         _STARTED[record.owner] = deployment.app
         return

@@ -1,38 +1,28 @@
 """The copy of a client that Ray passes to a task or an actor.
 
-Only the data location travels, and the app's import path if the user has named one. The copy reads
-the deployment's address and token there, and takes a database's password from its own environment.
+Only the data location travels. The copy reads the deployment's address and token there, and takes a
+database's password from its own environment. It does not import the app.
 """
 
 # ruff: noqa: SLF001 - a copy borrows the connection of another client
 
 import decimal
 import threading
-from typing import Any, NamedTuple
+from typing import Any
 
-from raytx.app_code.user_code import use_decimal_context
 from raytx.client.client import Client
 from raytx.client.connection import Connection
 from raytx.client.open_clients import CLIENTS
 from raytx.client.outbox import Outbox
-from raytx.deploy.connection.app_choice import needs_named_app
 from raytx.deploy.connection.attachment import Deployment, join_running
-from raytx.deploy.input_rules import decimal_context_of
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.hazards.rules import DEFAULT_RULES, HazardRules
 from raytx.lending.concurrency.forks import after_fork
 from raytx.storage.engines import place_at
 
 
-class _Origin(NamedTuple):
-    data: str
-    app_path: str | None
-
-
 def reduce_client(client: Client) -> tuple[Any, ...]:
-    deployment = client.deployment
-    is_needed = needs_named_app(deployment.record) and isinstance(deployment.given, str)
-    return ClientCopy, (deployment.place.data, deployment.app_path if is_needed else None)
+    return ClientCopy, (client.deployment.place.data,)
 
 
 class ClientCopy(Client):
@@ -42,9 +32,10 @@ class ClientCopy(Client):
     function once and then calls it many times.
     """
 
-    def __init__(self, data: str, app_path: str | None = None) -> None:
-        self._origin = _Origin(data, app_path)
+    def __init__(self, data: str) -> None:
+        self._data = data
         self._used = {}
+        self._named_flows = {}
         self._outbox = Outbox()
         self._hands_over = True
         self._closed = threading.Event()
@@ -52,14 +43,14 @@ class ClientCopy(Client):
 
     def __getattr__(self, name: str) -> Any:
         if name in ("deployment", "_connection", "_current_traceparent"):
-            return getattr(_SHARED.client(self._origin), name)
+            return getattr(_SHARED.client(self._data), name)
         raise AttributeError(f"'Client' object has no attribute {name!r}")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return ClientCopy, tuple(self._origin)
+        return ClientCopy, (self._data,)
 
     def __repr__(self) -> str:
-        return f"Client(data={self._origin.data!r})"
+        return f"Client(data={self._data!r})"
 
     def __del__(self) -> None:
         self._report()
@@ -69,11 +60,11 @@ class ClientCopy(Client):
         self._closed = threading.Event()
 
     def _opened(self) -> Connection | None:
-        shared = _SHARED.clients.get(self._origin)
+        shared = _SHARED.clients.get(self._data)
         return None if shared is None else shared._opened()
 
     def _rules(self) -> HazardRules:
-        shared = _SHARED.clients.get(self._origin)
+        shared = _SHARED.clients.get(self._data)
         return DEFAULT_RULES if shared is None else shared._rules()
 
     def _end(self) -> None:
@@ -85,23 +76,22 @@ class _SharedClients:
         self.reset()
 
     def reset(self) -> None:
-        self.clients: dict[_Origin, Client] = {}
+        self.clients: dict[str, Client] = {}
         self._lock = threading.Lock()
 
-    def client(self, origin: _Origin) -> Client:
-        client = self.clients.get(origin)
+    def client(self, data: str) -> Client:
+        client = self.clients.get(data)
         if client is not None and not client._connection.has_failed:
             return client
         with self._lock, decimal.localcontext():
-            if self.clients.get(origin) is client:
+            if self.clients.get(data) is client:
                 if client is not None:
                     client._close_and_log()
-                self.clients[origin] = Client(_join(origin))
-            return self.clients[origin]
+                self.clients[data] = Client(_join(data))
+            return self.clients[data]
 
 
-def _join(origin: _Origin) -> Deployment:
-    data = origin.data
+def _join(data: str) -> Deployment:
     place = place_at(data)
     if not place.path.exists():
         raise DefiniteError(
@@ -109,11 +99,11 @@ def _join(origin: _Origin) -> Deployment:
             f"this client's data directory {data} does not exist on this machine: run the task on "
             "the deployment's machine, or keep the data in PostgreSQL",
         )
-    deployment = join_running(place, origin.app_path)
+    deployment = join_running(place, None)
     # An idle worker must not keep an embedded deployment running. An in-process deployment ends
     # with its own program anyway, and then fails the requests of its users.
     deployment.used = deployment.record.in_process
-    use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+    deployment.use_decimals()
     return deployment
 
 

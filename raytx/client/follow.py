@@ -65,6 +65,9 @@ class Shards(Protocol):
     def forget(self, number: int) -> None:
         """Stop sending a request."""
 
+    async def validated(self, number: int) -> None:
+        """Wait while the deployment validates the input of a submit."""
+
     def awaits_admission(self, key: str) -> bool:
         """Return whether an unanswered submit with this key has had to wait for room."""
 
@@ -271,6 +274,8 @@ class Follower:
 
         The submit is never resent, because one copy could be refused while the other commits.
         """
+        # The poll names the input's fingerprint.
+        await self._shards.validated(handle.number)
         delays = backoff(RETRY_S_MIN, RETRY_S_MAX)
         while handle.transaction is None:
             if (request := self._shards.unanswered(handle.number)) is None:

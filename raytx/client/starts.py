@@ -12,7 +12,7 @@ from typing import Any
 from raytx.client.connection import Connection
 from raytx.client.follow import RETRY_S_MAX
 from raytx.client.handle import Handle
-from raytx.client.start_inputs import StartInput, code_differs
+from raytx.client.start_inputs import StartInput, UncheckedStartInput, code_differs
 from raytx.deploy.connection.attachment import Deployment
 from raytx.errors import DefiniteError, ErrorCode, RaytxError, RefusedForNowError, unreachable_error
 from raytx.storage.place import Place
@@ -25,7 +25,7 @@ class Start:
         self,
         connection: Connection,
         place: Place,
-        given: StartInput,
+        given: StartInput | UncheckedStartInput,
         submit: Callable[[], Handle[Any]],
     ) -> None:
         self._connection = connection
@@ -72,7 +72,7 @@ class Start:
                 if error.code == ErrorCode.INVALID_INPUT:
                     # An outdated model may have spoilt the input, for example with its defaults.
                     await self._given.raise_when_judged(error, None)
-                if not error.should_repeat:
+                if not error.should_repeat or self._given.has_failed:
                     raise
                 self._obstacle = str(error)
                 self._withdraw()
@@ -109,7 +109,7 @@ class Start:
 
 def is_only_deployed(deployment: Deployment, flow: object) -> bool:
     """Whether the deployment has a flow that this process's older code lacks."""
-    is_unknown = isinstance(flow, str) and flow not in deployment.app.saga_names
+    is_unknown = isinstance(flow, str) and flow not in deployment.app_or_outline().saga_names
     return is_unknown and flow in deployment.current_input_shapes()
 
 

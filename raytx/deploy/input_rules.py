@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
-from raytx.application.app import App, decimals_of, imported_app, load_app
+from raytx.application.app import App, decimals_of, imported_app, load_app, rules_of
 from raytx.application.app_decimals import context_with, settings_of
 from raytx.definitions.definition import Definition
 from raytx.deploy.processes.child_process import Reporter, ask_importer
@@ -21,7 +21,9 @@ from raytx.storage.place import DeploymentRecord, InputRules
 def input_rules_of(app: App, app_path: str) -> InputRules:
     decimals = settings_of(decimal_context_of(app, app_path))
     texts = sorted(_text_of(*default) for flow in app.flows for default in _defaults_of(flow))
-    return InputRules(decimals, _digest(repr(texts)) if texts else "", _digests_by_field(app))
+    defaults = _digest(repr(texts)) if texts else ""
+    allowed = sorted(map(str, rules_of(app).allowed))
+    return InputRules(decimals, defaults, _digests_by_field(app), allowed)
 
 
 def adopt_decimals(record: DeploymentRecord, app: App, app_path: str) -> None:

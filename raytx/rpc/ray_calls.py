@@ -85,7 +85,7 @@ class RelayTransport:
         self._rare = RayTransport(namespace)
 
     def __call__(self, actor: str, method: str) -> ActorPort:
-        is_frequent = method in ("exchange", "query", "position")
+        is_frequent = method in ("exchange", "validate", "query", "position")
         return self._frequent(actor, method) if is_frequent else self._rare(actor, method)
 
     def close(self) -> None:

@@ -187,6 +187,8 @@ class InputRules(msgspec.Struct, frozen=True):
     # One digest of all defaults. Only clients that a rolling upgrade has yet to replace read it.
     defaults: str
     by_field: dict[str, str] = {}
+    # The hazards that the app allows, for clients that do not have the app.
+    allowed_hazards: list[str] = []
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):

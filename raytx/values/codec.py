@@ -85,6 +85,7 @@ from raytx.values.value_types import (
 __all__ = [
     "Codec",
     "codec_of",
+    "decode_data",
     "decode_plain",
     "describe",
     "encode_data",
@@ -381,6 +382,31 @@ def encode_data(data: Any, *, keeps_types: bool = True, layouts: Layouts | None 
     except (TypeError, OverflowError, UnicodeError) as error:
         raise _not_stored(error) from None
     return with_notes(plain, Notes(patch=patch, is_unchecked=True, layouts=layouts or {}))
+
+
+def decode_data(payload: bytes, model: type[BaseModel]) -> Any:
+    """Rebuild the data that `encode_data` was given, for validation as this model.
+
+    An instance of a class that this process lacks becomes plain data. If that instance is the
+    whole value, it is read as `model`, by its field names.
+
+    Raises:
+        ValidationError: an instance does not fit this process's version of its class.
+    """
+    notes = notes_of(payload)
+    declared = codec_of(model).classes
+    whole = notes.patch[0] if type(notes.patch) is list else None
+
+    def build(instance: Instance) -> Any:
+        kind = _class_of(instance, declared)
+        if instance is whole and kind is None:
+            kind = model
+        if kind is None:
+            content = instance.payload
+            return patched(decode_plain(content), notes_of(content).patch, build)
+        return codec_of(kind).decode(instance.payload, is_new=True)
+
+    return patched(decode_plain(payload), notes.patch, build)
 
 
 class _Search:

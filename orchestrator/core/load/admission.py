@@ -65,12 +65,7 @@ def check(
     Raises:
         DefiniteError: E_UNKNOWN_SAGA, E_INVALID_INPUT, E_TOO_LARGE.
     """
-    flow = flows.get(request.flow)
-    if flow is None:
-        raise DefiniteError(
-            ErrorCode.UNKNOWN_SAGA,
-            f"flow: the deployed app has no flow named {clipped(request.flow, ECHO_CHARS_MAX)!r}",
-        )
+    flow = flow_named(flows, request.flow)
     check_deadline(request.duration_ms)
     if request.traceparent and trace_context.parse(request.traceparent) is None:
         raise invalid_input("traceparent: must be a valid W3C Trace Context header", "traceparent")
@@ -81,6 +76,17 @@ def check(
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
         raise invalid_input(f"{flow.name}: validation raised {type(error).__name__}") from None
     return flow, data, flow.business_key_of(data), flow.labels_of(data) if flow.labels else ()
+
+
+def flow_named(flows: Mapping[str, Definition], name: str) -> Definition:
+    """Return a deployed flow, or raise E_UNKNOWN_SAGA."""
+    flow = flows.get(name)
+    if flow is None:
+        raise DefiniteError(
+            ErrorCode.UNKNOWN_SAGA,
+            f"flow: the deployed app has no flow named {clipped(name, ECHO_CHARS_MAX)!r}",
+        )
+    return flow
 
 
 def accepts(flow: Definition, plain: bytes) -> bool:

@@ -7,6 +7,7 @@ through the deployment's gateway.
 from __future__ import annotations
 
 import contextlib
+import decimal
 import hashlib
 import importlib.util
 import logging
@@ -19,7 +20,17 @@ from typing import Any
 
 import msgspec
 
-from raytx.application.app import App, load_app, not_importable
+from raytx.app_code.user_code import use_decimal_context
+from raytx.application.app import (
+    App,
+    app_of_script,
+    decimals_of,
+    imported_app,
+    load_app,
+    not_importable,
+    rules_of,
+)
+from raytx.application.app_decimals import STANDARD, context_with
 from raytx.application.input_shape import Shape
 from raytx.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.deploy.code_copy import add_deployed_code, fetch_code, prefer_deployed_code
@@ -33,7 +44,7 @@ from raytx.deploy.connection.app_choice import (
 from raytx.deploy.connection.app_outline import AppOutline
 from raytx.deploy.connection.ray_share import RayShare
 from raytx.deploy.gateway_client import RECORD_S_MAX, WaitReason, ask, describe_silence
-from raytx.deploy.input_rules import adopt_decimals
+from raytx.deploy.input_rules import adopt_decimals, decimal_context_of
 from raytx.deploy.record import (
     START_S_MAX,
     STATUS_S,
@@ -51,6 +62,7 @@ from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
 from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, config_error
 from raytx.extras import beyond_slim
+from raytx.hazards.rules import HazardRules
 from raytx.patience import stretched
 from raytx.rpc.framing import Payload, encode
 from raytx.rpc.gateway import ForwardedCall
@@ -79,6 +91,8 @@ _ANSWER_S = 1.0
 class Deployment:
     """A deployment that runs in a process of its own.
 
+    A client needs no `app`. The deployment then validates its inputs.
+
     Attributes:
         app_path: the import path of `app`, which may differ from the record's.
         given: the app as the user has named it, if at all.
@@ -98,7 +112,7 @@ class Deployment:
         self,
         place: Place,
         record: DeploymentRecord,
-        app: App,
+        app: App | None,
         *,
         owned: bool = False,
         used: bool = False,
@@ -106,7 +120,7 @@ class Deployment:
         given: str | App | None = None,
     ) -> None:
         self.data_dir = place.path
-        self.app = app
+        self._app = app
         self.app_path = app_path or record.app
         self.given = given
         self.owned = owned
@@ -115,12 +129,65 @@ class Deployment:
         self.ray = RayShare()
         self.input_shapes: dict[str, Shape] | None = None
         self.wait_reason = WaitReason()
-        adopt_decimals(record, app, self.app_path)
+        if app is not None:
+            adopt_decimals(record, app, self.app_path)
         self.update(record)
 
     def __repr__(self) -> str:
         data = self.place.data
         return f"Deployment(data={data!r}, namespace={self.namespace!r}, owned={self.owned})"
+
+    @property
+    def app(self) -> App:
+        """The app, for tools that need its code. It is imported if this process lacks it."""
+        return self._app or self._import_app()
+
+    @app.setter
+    def app(self, app: App) -> None:
+        self._app = app
+
+    def own_app(self) -> App | None:
+        """Return the app if the program has named it, or has imported the deployed module."""
+        if self._app is None and not needs_named_app(self.record):
+            path = self.record.app
+            if path and (imported_app(path) or app_of_script(path)):
+                return self._import_app()
+        return self._app
+
+    def app_or_outline(self) -> App:
+        """Return an app that has at least the names of the flows and services."""
+        return self.own_app() or AppOutline(self.record)
+
+    def decimals(self) -> decimal.Context:
+        """Return the context in which this program runs the app's models."""
+        if self._app is not None:
+            decimals = decimals_of(self._app)
+            return decimals.known or decimals.at_definition
+        rules = self.record.input_rules
+        return context_with(rules.decimals) if rules else STANDARD
+
+    def use_decimals(self) -> None:
+        """Run the app's models in this process with the deployment's decimal context."""
+        if (app := self.own_app()) is not None:
+            use_decimal_context(decimal_context_of(app, self.app_path))
+        elif self.record.input_rules:
+            use_decimal_context(self.decimals())
+
+    def hazard_rules(self) -> HazardRules:
+        if self._app is not None and not isinstance(self._app, AppOutline):
+            return rules_of(self._app)
+        rules = self.record.input_rules
+        return HazardRules.of(rules.allowed_hazards if rules else ())
+
+    def _import_app(self) -> App:
+        path = self.app_path = self.record.app
+        # The decimal settings of the app's module are not the program's.
+        with decimal.localcontext():
+            app = import_deployed(self.place, self.record, path)
+            adopt_decimals(self.record, app, path)
+            use_decimal_context(decimal_context_of(app, path))
+        self._app = app
+        return app
 
     def update(self, record: DeploymentRecord) -> None:
         self.record = record
@@ -166,7 +233,7 @@ class Deployment:
         return Deployment(
             self.place,
             self.record,
-            self.app,
+            self._app,
             used=self.used,
             app_path=self.app_path,
             given=self.given,
@@ -288,7 +355,10 @@ def attach(data_dir: Path | str, app_path: str | None = None) -> Deployment:
     place = place_at(data_dir)
     wait_for_deployment(place)
     prefer_deployed_code(place, app_path or "")
-    return _joined(place, _reachable(place), app_path, None, used=False)
+    record = _reachable(place)
+    if app_path:
+        return _joined(place, record, app_path, None, used=False)
+    return Deployment(place, record, import_deployed(place, record, record.app))
 
 
 def attach_or_start(
@@ -457,7 +527,9 @@ def _joined(
         raise config_error(why)
     if app is not None:
         return Deployment(place, record, app, used=used, app_path=app_path or "", given=app)
-    path = app_path if app_path and record.app_is_object else record.app
+    if not app_path:
+        return Deployment(place, record, None, used=used)
+    path = app_path if record.app_is_object else record.app
     found = import_deployed(place, record, path)
     return Deployment(place, record, found, used=used, app_path=path, given=app_path)
 

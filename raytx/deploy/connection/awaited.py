@@ -2,47 +2,28 @@
 
 from __future__ import annotations
 
-from raytx.app_code.user_code import use_decimal_context
 from raytx.application.app import App
 from raytx.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.deploy.connection.app_choice import other_app, other_defaults
-from raytx.deploy.connection.attachment import Deployment, import_deployed, out_of_reach
-from raytx.deploy.input_rules import adopt_decimals, decimal_context_of
+from raytx.deploy.connection.attachment import Deployment, out_of_reach
+from raytx.deploy.input_rules import adopt_decimals
 from raytx.errors import unreachable_error
 from raytx.storage.place import DIRECTORY_SCHEMA, DeploymentRecord, Place
 from raytx.storage.processes import this_process
 
 
 class AwaitedDeployment(Deployment):
-    """Has a record that names no run, so the client follows the first real one as a restart.
-
-    Without `app`, the program has no models until it has reached the deployment.
-    """
+    """Has a record that names no run, so the client follows the first real one as a restart."""
 
     def __init__(
         self, place: Place, app_path: str, app: App | None, given: str | App | None
     ) -> None:
-        self._app = app
-        super().__init__(place, _record_without_run(app_path), app, used=True, given=given)  # type: ignore[arg-type]
+        super().__init__(place, _record_without_run(app_path), app, used=True, given=given)
 
-    @property
-    def app(self) -> App:
-        """The app. It is imported in the thread that first needs it, and not on the event loop."""
-        if self._app is None:
-            if not self.run:
-                raise unreachable_error(
-                    f"nothing was sent, because {self.wait_reason.text}. To have requests wait "
-                    "instead, pass app= to connect"
-                )
-            self.app_path = self.record.app
-            app = import_deployed(self.place, self.record, self.app_path)
-            use_decimal_context(decimal_context_of(app, self.app_path))
-            self._app = app
-        return self._app
-
-    @app.setter
-    def app(self, app: App) -> None:
-        self._app = app
+    def _import_app(self) -> App:
+        if not self.run:
+            raise unreachable_error(f"the app is still unknown, because {self.wait_reason.text}")
+        return super()._import_app()
 
     def objection(self, record: DeploymentRecord) -> str:
         """Make the checks that `connect` could not, before the first request is sent."""

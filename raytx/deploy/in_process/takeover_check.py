@@ -21,10 +21,10 @@ def why_unfit(joined: Deployment, settings: Settings | None) -> str:
         IndefiniteError: E_UNREACHABLE if the database does not answer.
     """
     place = joined.place
-    app = joined.app
     if joined.given is None and needs_named_app(joined.record):
         return unnamed_app_error(joined.record).message
     try:
+        app = joined.app
         if isinstance(joined.given, App):
             path_to_record(app, joined.app_path, joined.record)
         check_settings(app, settings)

@@ -103,11 +103,9 @@ def test_the_copy_module_still_makes_real_copies():
     assert flow.run == club.pay
 
 
-def test_a_copy_of_a_client_that_runs_an_app_object_cannot_submit(tmp_path):
+def test_a_copy_of_a_client_that_runs_an_app_object_submits(tmp_path):
     with connect(tmp_path, app=club.app, in_process=True) as client:
-        with pytest.raises(DefiniteError, match=r'pass app="system\.client\.club:app"'):
-            copy_of(client).submit("join", {})
-        assert copy_of(client).transactions().answer() == []
+        assert copy_of(client).submit("join", {}).outcome(WAIT_S).committed
 
 
 def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):

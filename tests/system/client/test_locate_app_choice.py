@@ -161,14 +161,14 @@ def test_a_named_module_stays_until_another_one_is_named(till):
     assert till.run(OWN_BARE, RUN_OBJECT) == "1.00 USD US fake"
 
 
-def test_a_client_of_an_object_must_name_the_app_to_submit(till):
-    start = "client.start('buy', dict(price='1'), key='k').answer()"
+def test_an_object_fills_in_the_inputs_of_clients_that_name_no_app(till):
+    start = "client.lookup(transaction=client.start('buy', dict(price='1'), key='k').answer())"
     in_task = "buy(pickle.loads(pickle.dumps(client)))"
     with till.running(OWN_LIVE, RUN_OBJECT):
-        for action in ("buy(client)", start, in_task):
-            assert BOTH_PATHS in till.run("", "start=False", action)
-        assert BOTH_PATHS in till.run("", "start=False, lazy=True")
-        assert till.run("", "start=False", "client.transactions().answer()") == "[]"
+        for action in ("buy(client)", f"{start}.outcome().value", in_task):
+            assert till.run("", "start=False", action) == SOLD_LIVE
+        assert till.run("", "start=False, lazy=True") == SOLD_LIVE
+        assert till.run(OWN_BARE, "start=False") == SOLD_LIVE
         for action in ("buy(client)", in_task):
             assert till.run("", "app='till_live:app', start=False", action) == SOLD_LIVE
 

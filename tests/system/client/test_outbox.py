@@ -153,7 +153,7 @@ def test_close_takes_a_time_limit_and_raises_once(unanswered, caplog):
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_close_raises_unless_another_exception_is_in_flight(host, tmp_path, caplog, is_copy):
     def submit_and_close(end):
-        client = ClientCopy(str(tmp_path), APP) if is_copy else connect(tmp_path)
+        client = ClientCopy(str(tmp_path)) if is_copy else connect(tmp_path)
         with closing(client):
             client.submit("join", {}, key="missed")
             end()

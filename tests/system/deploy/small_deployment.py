@@ -19,9 +19,12 @@ from typing import Any
 import msgspec
 
 from raytx.actors.shop import app
+from raytx.app_code.time_limit import NO_LIMIT
 from raytx.application.input_shape import shape_of
+from raytx.definitions.definition import newest
 from raytx.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.errors import ErrorCode
+from raytx.orchestrator.shard.input_validation import validate
 from raytx.rpc.gateway import Gateway
 from raytx.rpc.server import Endpoint
 from raytx.storage.data_directory import DataDirectory
@@ -35,6 +38,7 @@ from raytx.wire.messages import (
     OutcomeStatus,
     SubmitRequest,
 )
+from raytx.wire.raw_inputs import RawInput
 
 APP = "raytx.actors.shop:app"
 
@@ -54,7 +58,12 @@ class Shard:
         self.is_full: Callable[[int], bool] = lambda _: False
         self.submitted: list[str] = []
         self.refused: list[str] = []
-        self.endpoint = Endpoint({"exchange": self.exchange})
+        self.endpoint = Endpoint({"exchange": self.exchange, "validate": self.validate})
+
+    async def validate(self, payload: bytes) -> bytes:
+        flows = newest(app.flows)
+        inputs = msgspec.msgpack.decode(payload, type=list[RawInput])
+        return msgspec.msgpack.encode([validate(raw, flows, flows, NO_LIMIT) for raw in inputs])
 
     async def exchange(self, payload: bytes) -> bytes:
         bundle = msgspec.msgpack.decode(payload, type=ClientBundle)

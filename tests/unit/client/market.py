@@ -28,6 +28,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
 from raytx.values.json_styles import NO_STYLES
 from raytx.wire.messages import ClientBundle
+from unit.client.deployments import deployment_with
 
 DAY_MS = 24 * 3_600_000
 
@@ -152,8 +153,8 @@ class Market:
             name="market",
             **more,
         )
-        deployment: Any = SimpleNamespace(
-            app=app,
+        deployment = deployment_with(
+            app,
             place=place,
             settings=Settings(),
             record=SimpleNamespace(services=list(app.by_service), json_styles=NO_STYLES),

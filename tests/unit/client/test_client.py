@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +17,7 @@ from raytx.definitions.settings import Settings
 from raytx.deploy.connection.ray_share import RayShare
 from raytx.errors import DefiniteError, OverloadedError, RefusedForNowError
 from raytx.wire.messages import OutcomeMessage, OutcomeStatus, SubmitRequest
+from unit.client.deployments import deployment_with
 from unit.client.scripted_shard import Shard, committed, full, silent
 from unit.waiting import WAIT_S
 
@@ -28,8 +28,8 @@ LONG_MS = 600_000
 @pytest.fixture
 def client_of(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Client]]:
     """Make a client of the given shards."""
-    deployment: Any = SimpleNamespace(
-        app=app,
+    deployment = deployment_with(
+        app,
         settings=Settings(),
         input_shapes=None,
         current_input_shapes=dict,
