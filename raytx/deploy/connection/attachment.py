@@ -42,7 +42,7 @@ from raytx.deploy.connection.app_choice import (
     unnamed_app_error,
 )
 from raytx.deploy.connection.app_outline import AppOutline
-from raytx.deploy.connection.ray_share import RayShare
+from raytx.deploy.connection.ray_share import RayShare, cluster_of_program
 from raytx.deploy.gateway_client import RECORD_S_MAX, WaitReason, ask, describe_silence
 from raytx.deploy.input_rules import adopt_decimals, decimal_context_of
 from raytx.deploy.record import (
@@ -550,6 +550,10 @@ def _start(
     settings = settings or make_settings(**place.settings())
     if notice := conversion_notice(place):
         tell_program(logging.WARNING, "%s", notice)
+    own_cluster = cluster_of_program()
+    if address == "auto":
+        # Ray would choose the machine's newest cluster, which may be another program's.
+        address = own_cluster or address
     action = "starting Ray" if address is None else f"joining Ray at {address}"
     _announce(f"{action}, which takes a few seconds")
     quiet_until_s = time.monotonic() + QUIET_S
@@ -570,6 +574,12 @@ def _start(
     )
     # Reap the guardian when it exits, so that it does not remain a zombie.
     threading.Thread(target=guardian.wait, name="raytx-supervisor", daemon=True).start()
+    if own_cluster and address is None:
+        tell_program(
+            logging.WARNING,
+            "raytx has started a private Ray cluster: to use this program's cluster instead, pass "
+            'address="auto" to connect()',
+        )
     return Deployment(place, record, app, owned=True, given=app_path)
 
 

@@ -1,5 +1,6 @@
 """A client's share of this process's connection to Ray, which only actor handles need."""
 
+import sys
 import threading
 import time
 from pathlib import Path
@@ -9,6 +10,17 @@ from raytx.storage.place import DeploymentRecord
 from raytx.storage.processes import ProcessId, identify, is_alive
 
 _LOOK_S: Final = 1.0
+
+
+def cluster_of_program() -> str:
+    """Return the address of the cluster that this program itself has connected to, or ""."""
+    # Importing Ray takes a second, and a program that has not done so has no cluster.
+    ray = sys.modules.get("ray")
+    if ray is None or not ray.is_initialized():
+        return ""
+    from raytx.deploy.processes.ray_head import is_opened_by_raytx  # noqa: PLC0415 - as above
+
+    return "" if is_opened_by_raytx() else str(ray.get_runtime_context().gcs_address)
 
 
 class RayShare:
