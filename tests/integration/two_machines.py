@@ -101,9 +101,13 @@ class Site:
 @pytest.fixture
 def site(postgres: PostgresServer, postgres_url: str, monkeypatch) -> Iterator[Site]:
     monkeypatch.setattr(sys, "path", sys.path[:])
+    yield from site_on(MachineCluster(2), postgres, postgres_url)
+
+
+def site_on(cluster: MachineCluster, server: PostgresServer, url: str) -> Iterator[Site]:
     try:
-        with MachineCluster(2) as cluster:
-            yield (made := Site(cluster, postgres, postgres_url))
+        with cluster:
+            yield (made := Site(cluster, server, url))
             made.print_logs()
     except DefiniteError as error:
         if os.environ.get("CI"):

@@ -54,6 +54,11 @@ SETTINGS = {
     "RAY_event_stats": "0",
     "RAY_event_stats_print_interval_ms": "3600000",
 }
+_ON_CLUSTER = {
+    _UV: "0",
+    # In a Ray job, Ray would otherwise refuse a working directory beside the job's own.
+    "RAY_OVERRIDE_JOB_RUNTIME_ENV": "1",
+}
 
 
 def changes_for_head(environment: Mapping[str, str]) -> dict[str, str | None]:
@@ -69,7 +74,7 @@ def supervisor_environment(environment: Mapping[str, str], *, own_head: bool) ->
 
     A supervisor that joins a cluster keeps its RAY_* variables.
     """
-    changes = changes_for_head(environment) if own_head else {_UV: "0"}
+    changes = changes_for_head(environment) if own_head else _ON_CLUSTER
     return {
         name: value for name, value in (dict(environment) | changes).items() if value is not None
     }

@@ -61,6 +61,7 @@ RUN_BY = {
     "system/docs/test_front_page.py": ["python two_banks.py", "piano OUT_OF_STOCK"],
     "system/cli/test_dev_migrations.py": ["database_variable ="],
     "smoke/test_readme.py": ["python trip.py"],
+    "integration/starting/test_ray_jobs.py": ["--submission-id raytx", "-- python job.py"],
     "integration/load_generator/test_demo.py": ["raytx demo  "],
     "system/docs/test_kubernetes.py": ["--listen $POD_IP"],
     "replicas/operations_story.py": ["CREATE ROLE web"],
