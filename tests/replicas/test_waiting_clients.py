@@ -122,17 +122,11 @@ def test_a_lazy_client_works_once_the_deployment_runs(own_server, stack, app, is
         own_server.stop()
     # Under this spelling, the client cannot find the deployment within this process.
     client = lazy_client(stack, f"{own_server.url}&port=5432", app=app)
-    if app:
-        early = client.submit("add", {})
-    else:
-        with pytest.raises(IndefiniteError, match=r"nothing was sent, because .* pass app="):
-            client.submit("add", {})
+    early = client.submit("add", {})
     if is_database_down:
         own_server.start()
     stack.enter_context(connect(own_server.url, app=APP, in_process=True))
     stack.callback(client.close)
-    until(lambda: client.deployment.run)
-    early = early if app else client.submit("add", {})
     assert early.outcome(WAIT_S).value == 1
     assert client.query("tally", "total").answer() == 1
 
