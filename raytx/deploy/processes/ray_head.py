@@ -18,8 +18,8 @@ import socket
 import tempfile
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -28,7 +28,7 @@ from typing import Any
 import grpc
 import msgspec
 import ray
-from ray._private import ray_constants, services
+from ray._private import services
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 from ray._private.grpc_utils import init_grpc_channel
 from ray._private.node import Node
@@ -505,7 +505,9 @@ def _refusal(error: grpc.RpcError) -> str:
 def _init(address: str, runtime_env: dict[str, Any] | None = None) -> Any:
     main = threading.current_thread() is threading.main_thread()
     before = signal.getsignal(signal.SIGTERM) if main else None
-    with warnings.catch_warnings(), _without_uv_hook():
+    # Ray reads this option from the environment only on import, which may have happened already.
+    uv_option = "ray._private.ray_constants:RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+    with warnings.catch_warnings(), patches.installed(uv_option, replacement=False):
         # Hide Ray's warnings, since raytx's users cannot act on them.
         warnings.simplefilter("ignore")
         context = ray.init(
@@ -515,21 +517,6 @@ def _init(address: str, runtime_env: dict[str, Any] | None = None) -> Any:
         # Ray replaces the SIGTERM handler, so restore the program's handler.
         signal.signal(signal.SIGTERM, before)
     return context
-
-
-@contextmanager
-def _without_uv_hook() -> Iterator[None]:
-    """Keep Ray from uploading the current directory under `uv run`.
-
-    Ray reads this option from the environment only when it is imported, which the program may have
-    done already.
-    """
-    before = ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV
-    ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = False
-    try:
-        yield
-    finally:
-        ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = before
 
 
 def _authentication(token_path: Path) -> dict[str, str | None]:
