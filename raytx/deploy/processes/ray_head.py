@@ -207,6 +207,13 @@ class RayServers(Node):  # type: ignore[misc]  # Ray is untyped
     def pids(self) -> dict[str, int]:
         return {name: self.all_processes[name][0].process.pid for name in ("gcs_server", "raylet")}
 
+    def kill(self) -> None:
+        """Kill the GCS first, which would otherwise tell connected programs of a crashed raylet."""
+        for server in self.all_processes.get("gcs_server", ()):
+            server.process.kill()
+            server.process.wait()
+        self.kill_all_processes(check_alive=False, allow_graceful=False, wait=True)
+
     def exits(self) -> str:
         """Describe the servers that have exited, or return ""."""
         return ", ".join(
@@ -439,9 +446,7 @@ def _start(
             _Connection.servers = servers = RayServers(
                 temp_dir, ports, port, partial(fork_server.start, modules=preload)
             )
-            undo.callback(
-                servers.kill_all_processes, check_alive=False, allow_graceful=False, wait=True
-            )
+            undo.callback(servers.kill)
         address = servers.gcs_address.replace(LOOPBACK, _LOOPBACK_MAPPED)
         _init(address)
         write_targets(targets, agents_of(ray.nodes()))

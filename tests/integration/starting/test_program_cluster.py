@@ -36,6 +36,29 @@ with connect("data", app="desk:app") as client:
     print(dict(ray.get_runtime_context().runtime_env))
 print(ray._private.ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV)
 """
+THROUGH_DOWN = """
+import os, subprocess, sys, time
+import ray
+from raytx import connect
+
+def raytx(*words):
+    command = [sys.executable, "-m", "raytx.cli.main", *words, "--data", "data"]
+    subprocess.run(command, capture_output=True, check=True)
+
+os.dup2(1, 2)
+raytx("up", "--app", "desk:app", "--no-dashboard")
+with connect("data", start=False) as client:
+    try:
+        handle = client.actor("log")
+        # The agent that serves the metrics also reports the end of the raylet.
+        while "ray_raytx_serving" not in client.deployment.scrape():
+            time.sleep(0.2)
+    finally:
+        raytx("down")
+    while ray.is_initialized():
+        time.sleep(0.2)
+print("still running")
+"""
 APP = """
 from pydantic import BaseModel
 from raytx import App, Flow, Tx
@@ -86,3 +109,7 @@ def test_an_actor_handle_uploads_nothing_under_uv_run(tmp_path):
     python = os.path.realpath(sys.executable)
     command = ["uv", "run", sys.executable, "program.py"]
     assert output_of(folder, UNDER_UV, command, executable=python) == ["{}", "True"]
+
+
+def test_a_program_with_a_handle_prints_nothing_when_the_deployment_stops(tmp_path):
+    assert output_of(tmp_path, THROUGH_DOWN, [sys.executable, "program.py"]) == ["still running"]

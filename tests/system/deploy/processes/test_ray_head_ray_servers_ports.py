@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,3 +49,12 @@ def test_a_dashboard_skips_a_port_in_use_and_takes_that_port_once_it_is_free(por
         with socket.create_connection(("127.0.0.1", port)):
             server.accept()[0].close()
     assert ports.reserve_from(port) == port
+
+
+def test_the_gcs_is_gone_before_the_raylet_is_killed():
+    """The raylet's agent would otherwise have a moment to report a crash to connected programs."""
+    calls = Mock()
+    calls.all_processes = {"gcs_server": [calls.gcs]}
+    ray_head.RayServers.kill(calls)
+    names = [name for name, *_ in calls.mock_calls]
+    assert names == ["gcs.process.kill", "gcs.process.wait", "kill_all_processes"]
