@@ -57,7 +57,8 @@ def test_variables_for_other_clusters_do_not_reach_a_private_head() -> None:
 
 def test_cluster_variables_reach_a_supervisor_that_joins_that_cluster() -> None:
     assert supervisor_environment(FOREIGN, own_head=False) == FOREIGN | {
-        "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"
+        "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
+        "RAY_OVERRIDE_JOB_RUNTIME_ENV": "1",
     }
 
 
