@@ -28,7 +28,9 @@ class OperatorClient:
 
     def __init__(self, data: Path, *answers: Outcome | Exception) -> None:
         record = SimpleNamespace(services=list(shop.by_service), input_shapes={})
-        self.deployment = SimpleNamespace(data_dir=data, app=shop, record=record)
+        self.deployment = SimpleNamespace(
+            data_dir=data, app=shop, record=record, app_or_outline=lambda: shop
+        )
         self.acts: list[tuple[Any, ...]] = []
         self.abandoned: list[Handle] = []
         self._answers = list(answers)
