@@ -13,7 +13,7 @@ from raytx.tables.table import plain_name
 
 class Sign(Flag):
     NONE = 0
-    # A refund or a credit, which an amount in the same row may account for.
+    # A refund, credit, return or void, which an amount in the same row may account for.
     REFUND = auto()
     # A reversal, chargeback or dispute, which does not show that the order has aborted.
     REVERSAL = auto()
@@ -22,7 +22,8 @@ class Sign(Flag):
 # These patterns match plain names, which have neither spaces nor capitals.
 _REVERSAL: Final = re.compile(r"revers|charged?back|dispute")
 _CREDIT: Final = re.compile(r"credit(?!card)")
-_TYPE: Final = re.compile(r"type|category|kind|event|action$")
+_UNDOING: Final = re.compile(r"return|void")
+_TYPE: Final = re.compile(r"type|category|kind|event|action$|operation$|activity$")
 _STATUS: Final = re.compile(r"status|state$")
 # In a column about the means of payment, "credit" is a kind of card.
 _MEANS: Final = re.compile(r"card|method|instrument|funding|source|account|tender")
@@ -35,19 +36,17 @@ class RefundSigns:
     def __init__(self, header: Sequence[str], used: Container[int]) -> None:
         names = {at: plain_name(name) for at, name in enumerate(header) if at not in used}
         self._named = {at: sign for at, name in names.items() if (sign := _sign_of_name(name))}
-        self._types = [
-            at
-            for at, name in names.items()
-            if (is_type(name) or _STATUS.search(name)) and not _MEANS.search(name)
-        ]
+        self._words = [at for at, name in names.items() if is_type(name) or _STATUS.search(name)]
+        self._means = {at for at in self._words if _MEANS.search(names[at])}
 
     def in_row(self, cells: Sequence[str]) -> Sign:
         found = Sign.NONE
         for at, sign in self._named.items():
             if not _NOTHING.fullmatch(plain_name(cells[at])):
                 found |= sign
-        for at in self._types:
-            found |= sign_of_word(cells[at])
+        for at in self._words:
+            word = plain_name(cells[at])
+            found |= _sign_of_name(word) if at in self._means else sign_of_word(word)
         return found
 
 
@@ -59,7 +58,8 @@ def is_type(column: str) -> bool:
 def sign_of_word(word: str) -> Sign:
     """Judge the value of a type or status."""
     name = plain_name(word)
-    return _sign_of_name(name) or (Sign.REFUND if _CREDIT.search(name) else Sign.NONE)
+    goes_back = _CREDIT.search(name) or _UNDOING.search(name)
+    return _sign_of_name(name) or (Sign.REFUND if goes_back else Sign.NONE)
 
 
 def _sign_of_name(name: str) -> Sign:

@@ -101,6 +101,11 @@ def test_a_successful_row_in_a_second_file_may_be_a_refund(read, second, state):
         ("Status,Kind\nSettled,PAYMENT_REVERSAL", "unclear"),
         ("Status,Card Type\nSettled,credit", "paid"),
         ("Status,Type,Amount\nCompleted,Payment,30\nCompleted,Chargeback,-30", "unclear"),
+        ("Status,Card Transaction Type\nSettled,Refund", "unclear"),
+        ("Status,Source Type\nSettled,chargeback", "unclear"),
+        ("Status,Operation\nSettled,refund", "unclear"),
+        ("Status,Type\nCompleted,Void", "unclear"),
+        ("Status,Type\nSettled,Sale\nCaptured,Return", "unclear"),
     ],
 )
 def test_no_sign_of_a_refund_is_ignored(read, text, state):
