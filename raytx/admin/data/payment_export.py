@@ -211,6 +211,7 @@ class _FileReader:
             signs=signs,
             is_rollback=bool(reference["rollback"]),
             is_movement=self._lists_movements,
+            has_type=self._signs.has_type(row.cells),
             header=tuple(self._table.header.cells),
             cells=tuple(row.cells),
         )

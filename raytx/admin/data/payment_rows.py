@@ -82,6 +82,8 @@ class PaymentRow(NamedTuple):
     is_rollback: bool
     # Whether its word is the type of one movement of money, and not the status of the payment.
     is_movement: bool
+    # Whether an unused column has its type.
+    has_type: bool
     header: tuple[str, ...]
     cells: tuple[str, ...]
 
@@ -172,11 +174,14 @@ def _is_undone(rows: Sequence[PaymentRow]) -> bool:
     refunds = [row for row in rows if row.state is PaymentState.REFUNDED]
     payments = [row for row in rows if row.state is PaymentState.PAID or row.refunded]
     if not payments:
-        # The status of a payment's own row may have become "refunded".
-        payments = [row for row in refunds if not (row.shows_refund or row.is_movement)]
-        refunds = [row for row in refunds if row not in payments and row.word not in _VOIDS]
+        refunds = [row for row in refunds if row.word not in _VOIDS]
+        payments = _own_rows(rows, refunds)
+        refunds = [row for row in refunds if row not in payments]
     if not refunds:
         return True
+    # A hold or a conversion also takes the amount out of the balance.
+    if any(row.is_outgoing and row.has_type for row in refunds):
+        return False
     paid = max((abs(row.amount) for row in payments if row.amount), default=None)
     # Some providers list each stage of one refund, so the amounts cannot be added up.
     refunded = max(abs(row.refunded or row.amount or Decimal(0)) for row in refunds)
@@ -184,3 +189,13 @@ def _is_undone(rows: Sequence[PaymentRow]) -> bool:
         # Only raytx sends such a key, and only to undo the whole step.
         return all(row.is_rollback for row in refunds)
     return refunded >= paid
+
+
+def _own_rows(rows: Sequence[PaymentRow], refunds: Sequence[PaymentRow]) -> list[PaymentRow]:
+    """Return the rows that have the amount of a payment of which no row says "paid"."""
+    statuses = [row for row in rows if not (row.shows_refund or row.is_movement)]
+    if accepted := [row for row in statuses if row.word in _ACCEPTANCES]:
+        return accepted
+    # The status of the payment's row may have become "refunded". Of several, any may be a refund's.
+    changed = [row for row in statuses if row in refunds]
+    return changed if len(changed) == 1 else []

@@ -37,6 +37,7 @@ class RefundSigns:
         names = {at: plain_name(name) for at, name in enumerate(header) if at not in used}
         self._named = {at: sign for at, name in names.items() if (sign := _sign_of_name(name))}
         self._words = [at for at, name in names.items() if is_type(name) or _STATUS.search(name)]
+        self._types = [at for at in self._words if is_type(names[at])]
         self._means = {at for at in self._words if _MEANS.search(names[at])}
 
     def in_row(self, cells: Sequence[str]) -> Sign:
@@ -48,6 +49,9 @@ class RefundSigns:
             word = plain_name(cells[at])
             found |= _sign_of_name(word) if at in self._means else sign_of_word(word)
         return found
+
+    def has_type(self, cells: Sequence[str]) -> bool:
+        return any(cells[at].strip() for at in self._types if at not in self._means)
 
 
 def is_type(column: str) -> bool:

@@ -66,6 +66,12 @@ def test_a_completed_refund_in_a_row_of_its_own_is_never_a_payment(read, amount,
     assert read(text) == {A: state}
 
 
+@pytest.mark.parametrize("kind", ["Payment Hold", "General Currency Conversion"])
+def test_a_negative_row_of_another_type_is_no_refund(read, kind):
+    text = f"Description,Type,Status,Gross\n{A},Payment,Completed,30\n{A},{kind},Completed,-30\n"
+    assert read(text) == {A: "unclear"}
+
+
 def test_refunds_may_be_in_a_second_file_and_files_may_overlap(read):
     payments = f"Description,Status\n{A}-prepare,succeeded\n{B}-prepare,succeeded\n"
     refunds = f"Description,Status\n{A}-rollback-0a1b2c3d,succeeded\n"
@@ -132,6 +138,11 @@ def test_no_sign_of_a_refund_is_ignored(read, text, state):
         (["Refunded,-5"], "unclear"),
         (["Refunded,30", "Completed,-30"], "refunded"),
         (["Refunded,30", "Completed,-5"], "unclear"),
+        (["Authorised,30", "Refunded,5"], "unclear"),
+        (["Authorised,30", "Refunded,30"], "refunded"),
+        (["SentForRefund,5", "Refunded,5"], "unclear"),
+        (["Refunded,30", "Refunded,5"], "unclear"),
+        (["Failed,30", "Refunded,30"], "refunded"),
     ],
 )
 def test_rows_are_combined_only_by_their_signs_or_as_known_stages(read, rows, state):
