@@ -49,10 +49,11 @@ USUAL_NAMES: Final[Mapping[Column, Sequence[str]]] = {
 }
 # A description may have other text around the reference. Digits may precede it only if it has its
 # step. That group also takes any text that touches the step's name; see `paid_steps`.
-# An idempotency key ends with its kind.
+# An idempotency key ends with its kind. The step is only looked ahead at, because the 32 digits may
+# be another system's id, which the real reference follows.
 _REFERENCE: Final = re.compile(
     r"(?:(?<![0-9a-f])|(?=[0-9a-f]{32}-\w))(?P<identity>[0-9a-f]{32})(?![0-9a-f])"
-    r"(?:-(?P<step>\w+(?:\.r?\d+)*)(?P<rollback>-rollback)?)?",
+    r"(?:(?=-(?![0-9a-f]{32}-)(?P<step>\w+(?:\.r?\d+)*)(?P<rollback>-rollback)?))?",
     re.IGNORECASE,
 )
 _NAMES_SHOWN: Final = 100

@@ -152,7 +152,7 @@ def test_rows_are_combined_only_by_their_signs_or_as_known_stages(read, rows, st
     assert read(text, form=form) == {A: state}
 
 
-@pytest.mark.parametrize("before", ["1042", "Invoice", "order_", "#7 "])
+@pytest.mark.parametrize("before", ["1042", "Invoice", "order_", "#7 ", f"{'c' * 32}-"])
 def test_text_may_touch_the_beginning_of_a_reference(read, before):
     assert read(f"Description,Status\n{before}{A},Paid\n") == {A: "paid"}
 
@@ -196,6 +196,7 @@ def test_a_file_may_have_only_a_header(read):
         (f"Description,Status\n{'c' * 38},Paid\n", "no row has a call.reference"),
         (f"Description,Status\n{A},Paid\n{B}", "line 3: 1 cells"),
         (f"Description,Status\n{A} {B},Paid\n", "line 2 has several references"),
+        (f"Description,Status\n{A}_{B},Paid\n", "line 2 has several references"),
         (f"Description,Status,Amount\n{A},Paid,(30)\n", "'(30)' is not an amount"),
         (f"Description;Status;Amount\n{A};Paid;1.200\n", "--decimal"),
     ],
