@@ -30,7 +30,7 @@ from raytx.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.wire.receipt_names import name_without_id
+from raytx.wire.receipt_names import lasting_key, name_without_id
 from raytx.wire.records import Begun
 from raytx.wire.sends import StartStep
 
@@ -178,11 +178,18 @@ def _request_of(step: _Step, position: int) -> SubmitRequest:
     if isinstance(parent := begun.origin, Parent):
         identity = child_identity(parent.transaction, parent.parent_identity, start)
         name = name_without_id(start.key, identity, parent.transaction, parent.parent_name)
+        lasting = lasting_key(start.key, parent.transaction, parent.parent_name)
     else:
         # An earlier release has let an operator redrive the batch.
         identity = child_identity(begun.transaction, begun.identity, start)
         name = ""
+        lasting = ""
     origin = Parent(
-        begun.transaction, BATCH_SERVICE, step.command.traceparent, identity, receipt_name=name
+        begun.transaction,
+        BATCH_SERVICE,
+        step.command.traceparent,
+        identity,
+        receipt_name=name,
+        lasting_key=lasting,
     )
     return SubmitRequest(0, start.key, start.flow, start.input, duration_ms=0, origin=origin)

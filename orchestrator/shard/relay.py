@@ -34,7 +34,7 @@ from raytx.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.wire.receipt_names import OrderName, name_without_id
+from raytx.wire.receipt_names import OrderName, lasting_key, name_without_id
 from raytx.wire.records import Begun, encode
 from raytx.wire.sends import StartStep, decode_send
 
@@ -248,4 +248,5 @@ def _with_names(origin: Parent, step: StartStep, sender: Begun) -> Parent:
     else:
         return origin
     name = name_without_id(step.key, origin.identity, *parent)
-    return msgspec.structs.replace(origin, receipt_name=name)
+    lasting = lasting_key(step.key, *parent)
+    return msgspec.structs.replace(origin, receipt_name=name, lasting_key=lasting)

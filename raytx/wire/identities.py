@@ -10,9 +10,10 @@ These functions must never change, or repeated work would get other keys after a
 
 The origin of a caller's transaction is the deployment, the key and the input.
 A tick's origin is the deployment, the schedule's name and the tick's time. A child's identity ends
-with the mark of its key, so that a lost child is recognised whichever parent starts it again. A
-child whose key contains its parent's id, a batch, and a child from before data format 32 have only
-their `child_identity`, whose origin is the parent's identity and the arguments of `tx.start`.
+with the mark of its key, so that a lost child is recognised whichever parent starts it again. If
+that key contains the parent's id, its `lasting_key` stands for it. A batch, and a child from before
+data format 32, have only their `child_identity`, whose origin is the parent's identity and the
+arguments of `tx.start`.
 """
 
 import hashlib

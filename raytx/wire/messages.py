@@ -517,6 +517,8 @@ class Parent(Wire, frozen=True, tag="parent"):
     # Set if `identity` ends with the mark of the child's key, from data format 32 on. It is the
     # identity that an earlier release would have given the child; see `identities`.
     former_identity: str = ""
+    # Stands for a key that contains an id which a restore may change; see `lasting_key`.
+    lasting_key: str = ""
 
     def is_same(self, other: Parent | Tick | Redrive | None) -> bool:
         """Whether the other origin is this step, in whichever trace."""

@@ -78,6 +78,16 @@ def name_without_id(key: str, identity: str, parent_id: str, parent_name: str) -
     return receipt_prefix(key.replace(parent_id, parent_name)) if is_marked(identity) else identity
 
 
+def lasting_key(key: str, parent_id: str, parent_name: str) -> str:
+    """Return a digest that no restore changes, for a key that contains its parent's id, or "".
+
+    A batch from before data format 30 has no `parent_name`.
+    """
+    if parent_id not in key or not parent_name:
+        return ""
+    return receipt_prefix(key.replace(parent_id, parent_name))
+
+
 class ChildName(NamedTuple):
     """The receipt name of a subflow's child, which all its tries share.
 

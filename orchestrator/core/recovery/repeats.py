@@ -61,13 +61,15 @@ class Repeats:
         return caller_identity(self.deployment, request.key, fingerprint)
 
     def origin_of(self, request: SubmitRequest) -> Parent | Tick | Redrive | None:
-        """Identify a child by its key, unless a restore may change that key."""
+        """Identify a child by its key, in a form that no restore changes."""
         origin = request.origin
         if not (isinstance(origin, Parent) and origin.identity) or request.flow == BATCH_FLOW:
             return origin
-        if origin.receipt_name or origin.transaction in request.key:
+        has_id = origin.receipt_name or origin.transaction in request.key
+        key = origin.lasting_key if has_id else request.key
+        if not key:
             return origin
-        identity = keyed_identity(origin.identity, self.deployment, request.key)
+        identity = keyed_identity(origin.identity, self.deployment, key)
         return replace(origin, identity=identity, former_identity=origin.identity)
 
     def awaits_close(self, begun: Begun) -> bool:

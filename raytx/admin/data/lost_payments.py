@@ -28,6 +28,7 @@ from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQue
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.wire.identities import child_mark, is_timeless, key_mark
 from raytx.wire.ids import began_ms_of
+from raytx.wire.messages import Parent
 from raytx.wire.receipt_names import CLOCK_SKEW_MS
 from raytx.wire.records import Begun, Decided, Decision, StoredTransaction
 from raytx.wire.replacements import plain_name
@@ -164,7 +165,9 @@ class PaymentMatcher:
             self._owners[begun.identity] = begun.transaction
         # A redrive shares its key with the attempts before it, whose payments are not its own.
         if self._by_child_mark and not begun.redrive_of:
-            for identity in self._by_child_mark.get(key_mark(deployment, begun.key), ()):
+            lasting = begun.origin.lasting_key if isinstance(begun.origin, Parent) else ""
+            mark = key_mark(deployment, lasting or begun.key)
+            for identity in self._by_child_mark.get(mark, ()):
                 self._owners[identity] = begun.transaction
 
     def _strays(self, log: LogReader) -> list[Payment]:

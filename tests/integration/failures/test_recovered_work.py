@@ -36,6 +36,24 @@ def test_a_lost_child_keeps_its_reference_under_another_parent(recovery, parent)
 
 
 @ON_SQLITE
+@pytest.mark.parametrize("flow", ["bill_by_id", "bill_all_by_id"])
+def test_a_lost_child_may_have_paid_in_a_child_whose_key_has_its_id(recovery, flow):
+    backup = recovery.back_up_empty()
+    with recovery.start() as client:
+        recovery.deliver(client, "first", "ann", flow=flow)
+        until(lambda: (len(recovery.paid()), keys(client, state="open")), (1, []))
+    recovery.billing.restore(backup)
+    with recovery.start() as client:
+        recovery.reconcile()
+        recovery.deliver(client, "second", "ann", flow=flow)
+        until(lambda: len(keys(client, flow="bill")), 1)
+        recovery.reconcile("--caught-up")
+        recovery.reconcile("--caught-up", "--same-requests")
+        until(lambda: len(keys(client, flow="bill", state="committed")), 1)
+    assert recovery.paid() == {"ann": 1}
+
+
+@ON_SQLITE
 def test_a_child_that_began_before_the_export_was_passed_is_resolved(recovery):
     lose_child(recovery)
     with recovery.start() as client:
