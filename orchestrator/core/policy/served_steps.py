@@ -6,7 +6,7 @@ may have *open* entries, which end with `OPEN_END`.
 """
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 OPEN_END: Final = "..."
@@ -32,6 +32,17 @@ def fitting_steps(
             free.remove(fits[0])
         found[text] = fits
     return found
+
+
+def rivals_of(text: str, steps: Sequence[str], operations: Iterable[str]) -> list[str]:
+    """Return the names that fit a text if there are several, given the `steps` that fit it.
+
+    The lost run may have taken another path, so an operation with a longer name counts as well.
+    """
+    if len(steps) != 1:
+        return list(steps)
+    longer = {one for one in operations if len(one) > len(steps[0]) and _fits(one, text)}
+    return [*steps, *sorted(longer)] if longer else []
 
 
 def _fits(step: str, text: str) -> bool:

@@ -86,7 +86,9 @@ class LostFlows:
         logged = flow_of(txn).records.stages
         kept = (stage for stage in logged if stage.at_ms < txn.lost_run.loss_ms)
         answered = {answer.step for stage in kept for answer in stage.answers}
-        return txn.lost_run.match_open_entries(set(self._calls(logged, following)), answered)
+        asked = set(self._calls(logged, following))
+        operations = [operation for _, operation in self._external]
+        return txn.lost_run.match_open_entries(asked, answered, operations)
 
     def _calls(self, logged: list[Staged], following: Next) -> Iterator[str]:
         """Name the steps at providers that a flow has asked for, including its next move."""

@@ -6,7 +6,7 @@ import msgspec
 
 from raytx.orchestrator.core.policy.loss_rules import Evidence, served_step
 from raytx.orchestrator.core.policy.lost_requests import needs_finding
-from raytx.orchestrator.core.policy.served_steps import OPEN_END, fitting_steps
+from raytx.orchestrator.core.policy.served_steps import OPEN_END, fitting_steps, rivals_of
 from raytx.orchestrator.core.state.states import RunState
 from raytx.wire.records import StoredTransaction
 
@@ -53,14 +53,17 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
         self.served = tuple(map(served_step, finding))
         self.needs_finding = False
 
-    def match_open_entries(self, asked: Collection[str], answered: Collection[str]) -> list[str]:
+    def match_open_entries(
+        self, asked: Collection[str], answered: Collection[str], operations: Collection[str]
+    ) -> list[str]:
         """Name the served steps anew, and return any that fit one entry; see `served_steps`."""
         names = [served_step(entry) for entry in self.finding]
         texts = [name.removesuffix(OPEN_END) for name in names if name.endswith(OPEN_END)]
         matches = fitting_steps(texts, asked, answered)
         closed = (name for name in names if not name.endswith(OPEN_END))
         self.served = (*closed, *(one for text, fits in matches.items() for one in fits or [text]))
-        return next((fits for fits in matches.values() if len(fits) > 1), [])
+        rivals = (rivals_of(text, fits, operations) for text, fits in matches.items())
+        return next(filter(None, rivals), [])
 
     def note_earlier_steps(self, steps: Iterable[str]) -> None:
         if self.is_in_doubt:

@@ -208,6 +208,24 @@ def test_an_order_is_unclear_if_two_of_its_steps_fit_a_row(recovery):
 
 
 @ON_SQLITE
+@pytest.mark.parametrize("text", ["", "_1042"])
+def test_no_step_is_sent_for_the_row_of_an_operation_with_a_longer_name(recovery, text):
+    with recovery.start() as client:
+        handle = client.submit("bill_chosen_card", recovery.input(name="ann"), key="ann")
+        handle.waiting().answer(WAIT_S)
+        backup = recovery.billing.back_up()
+        client.signal(approved, False, key="ann").answer(WAIT_S)
+        await_committed(client, "ann")
+    recovery.billing.restore(backup)
+    with recovery.start() as client:
+        client.signal(approved, True, key="ann").answer(WAIT_S)
+        await_parked(client, "ann")
+        found = recovery.reconcile("--caught-up", text=text)
+    assert [one["key"] for one in found["questions"]] == ["ann"]
+    assert recovery.paid() == {"ann": 1}
+
+
+@ON_SQLITE
 def test_text_may_follow_a_step_that_the_backup_has(recovery):
     with recovery.start() as client:
         handle = client.submit("bill_and_wait", recovery.input(name="ann"), key="ann")
