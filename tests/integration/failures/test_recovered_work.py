@@ -160,6 +160,34 @@ def test_paid_work_outwaits_its_deadline_in_a_queue(recovery, flow, is_submitted
     assert recovery.paid() == dict.fromkeys(names, 1)
 
 
+def lose_batch(recovery, flow, names):
+    backup = recovery.back_up_empty()
+    with recovery.start() as client:
+        recovery.deliver(client, "night", *names, flow=flow)
+        until(lambda: len(keys(client, state="committed", flow=flow)), len(names))
+    recovery.billing.restore(backup)
+
+
+def start_batch_again(recovery, client, flow, names):
+    """Stop at the point where the operator must compare the requests."""
+    recovery.reconcile()
+    recovery.deliver(client, "night", *names, flow=flow)
+    await_parked(client, *(f"bill/{name}" for name in names))
+    assert len(recovery.reconcile("--caught-up")["to_compare"]) == len(names)
+
+
+@ON_SQLITE
+def test_paid_work_outwaits_the_limit_on_locks_in_a_queue(recovery, monkeypatch):
+    names = [f"n{number}" for number in range(18)]
+    lose_batch(recovery, "book_and_bill", names)
+    with recovery.start() as client:
+        start_batch_again(recovery, client, "book_and_bill", names)
+        monkeypatch.setattr("raytx.orchestrator.core.state.execution.LOCK_MS_MAX", 1_000)
+        assert recovery.reconcile("--caught-up", "--same-requests")["questions"] == []
+        await_committed(client, *(f"bill/{name}" for name in names))
+    assert recovery.paid() == dict.fromkeys(names, 1)
+
+
 def lose_order(recovery, steps):
     backup = recovery.back_up_empty()
     with recovery.start() as client:
