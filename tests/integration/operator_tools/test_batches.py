@@ -124,7 +124,7 @@ def test_a_parked_payout_does_not_hold_up_the_cancel_of_the_other_children(tmp_p
     with SellersMarket(tmp_path).in_process() as market:
         market.books.switch("losing", on=True)
         market.client.submit("sell_all", Run(folder=str(tmp_path)), key="run").outcome(WAIT_S)
-        until(lambda: [one.key for one in market.find(parked=True)], ["lost"])
+        until(lambda: [one.key for one in market.find(code="E_KEY_FORGOTTEN")], ["lost"])
         assert market.client.cancel_batch("april").answer(WAIT_S) == 1
         assert market.found("asleep").code == "E_CANCELLED"
         assert market.codes("lost") == ["E_KEY_FORGOTTEN"]
