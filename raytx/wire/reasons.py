@@ -39,6 +39,8 @@ class Reason(StrEnum):
     FORGOTTEN_PREPARE = "forgotten_prepare"
     # A transaction that a fault had parked is being retried.
     RUNNING_AGAIN = "running_again"
+    # An E_FAILOVER was found on loading the transaction, so no retry has failed.
+    LOADED_IN_DOUBT = "loaded_in_doubt"
 
     # A flow has aborted because one of its steps has reached its own `timeout`.
     STEP_TIMEOUT = "step_timeout"

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.recovery.served_requests import with_confirmation
 from raytx.telemetry.event_log import iso
 from raytx.wire.identities import base_identity
 from raytx.wire.messages import Parent, Tick
+from raytx.wire.reasons import Reason
 from raytx.wire.records import StoredTransaction
 from raytx.wire.replacements import plain_name
 
@@ -135,7 +136,7 @@ class _Judge:
         paid = [one for one in payments if one.state is PaymentState.PAID]
         if work.is_undone:
             return Item(work, LossAnswer.CANCEL, payments)
-        if _has_failed(work):
+        if _has_failed(work, payments):
             return Item(work, LossAnswer.RESOLVE, payments, reason="your database has committed it")
         if paid and work.step:
             return Item(work, LossAnswer.STEP_DONE, payments)
@@ -184,7 +185,7 @@ class _Judge:
             return reason
         if any(one.state is PaymentState.UNCLEAR for one in payments):
             return "its rows show neither a plain payment nor a full refund"
-        if _has_failed(work) and not work.committed_in:
+        if _has_failed(work, payments) and not work.committed_in:
             return "it was parked again after an answer, as `raytx show` explains"
         if work.subflow_keys and self._strays[family_of(base_identity(work.stored.begun))]:
             return "one of its subflows may have been served"
@@ -300,8 +301,14 @@ def _why_unmatched(work: DoubtfulWork) -> str:
     return ""
 
 
-def _has_failed(work: DoubtfulWork) -> bool:
-    """Whether an earlier answer has left the whole transaction parked, other than for a request."""
+def _has_failed(work: DoubtfulWork, payments: Sequence[Payment]) -> bool:
+    """Whether an earlier answer has left the whole transaction parked, other than for a request.
+
+    Paid work whose retry a restart has interrupted simply needs its answer again.
+    """
+    is_interrupted = any(one.reason_code == Reason.LOADED_IN_DOUBT for one in work.stored.parked)
+    if is_interrupted and any(one.state is PaymentState.PAID for one in payments):
+        return False
     return work.exposure.was_retried and not work.step and not _confirmation(work)
 
 

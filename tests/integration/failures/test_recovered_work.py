@@ -188,6 +188,23 @@ def test_paid_work_outwaits_the_limit_on_locks_in_a_queue(recovery, monkeypatch)
     assert recovery.paid() == dict.fromkeys(names, 1)
 
 
+@ON_SQLITE
+def test_paid_work_is_answered_again_after_a_restart(recovery, monkeypatch):
+    monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
+    lose_batch(recovery, "bill", ["ann"])
+    with recovery.start() as client:
+        start_batch_again(recovery, client, "bill", ["ann"])
+        recovery.billing.ask("pause", "--service", "cards", "--reason", "outage")
+        recovery.reconcile("--caught-up", "--same-requests", "--timeout", "2")
+    with recovery.start() as client:
+        await_parked(client, "bill/ann")
+        recovery.billing.ask("resume", "--service", "cards", "--reason", "over")
+        assert recovery.reconcile("--caught-up")["questions"] == []
+        recovery.reconcile("--caught-up", "--same-requests")
+        await_committed(client, "bill/ann")
+    assert recovery.paid() == {"ann": 1}
+
+
 def lose_order(recovery, steps):
     backup = recovery.back_up_empty()
     with recovery.start() as client:
