@@ -183,7 +183,7 @@ class _Judge:
     def _why_unknown(self, work: DoubtfulWork, payments: Sequence[Payment]) -> str:
         if reason := _why_unmatched(work):
             return reason
-        if any(one.state is PaymentState.UNCLEAR for one in payments):
+        if any(one.state is PaymentState.UNCLEAR for one in payments) or _is_mixed(payments):
             return "its rows show neither a plain payment nor a full refund"
         if _has_failed(work, payments) and not work.committed_in:
             return "it was parked again after an answer, as `raytx show` explains"
@@ -267,6 +267,18 @@ def _is_new_child(work: DoubtfulWork) -> bool:
     """Whether a parent has started the work since the loss."""
     begun = work.stored.begun
     return isinstance(begun.origin, Parent) and begun.due_ms > 0 and not work.step
+
+
+def _is_mixed(payments: Sequence[Payment]) -> bool:
+    """Whether a refund may concern a paid step, with other text after the reference."""
+    paid = [one for one in payments if one.state is PaymentState.PAID]
+    refunded = [one for one in payments if one.state is PaymentState.REFUNDED]
+    # A replacement has its own payment, after that of the replaced call was rolled back.
+    return any(
+        one.service == refund.service and plain_name(one.step) == one.step
+        for one in paid
+        for refund in refunded
+    )
 
 
 def _has_other_references(work: DoubtfulWork, payments: Iterable[Payment]) -> bool:

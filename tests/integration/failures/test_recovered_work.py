@@ -271,6 +271,18 @@ def test_no_step_is_sent_for_the_row_of_an_operation_with_a_longer_name(recovery
 
 
 @ON_SQLITE
+def test_an_order_is_unclear_if_its_refund_has_another_text_than_its_payment(recovery):
+    lose_order(recovery, ["charge"])
+    (reference,) = recovery.payments()
+    refunds = recovery.folder / "refunds.csv"
+    refunds.write_text(f"Reference,Status,Amount\n{reference}_credit7,Refunded,5\n")
+    with recovery.start() as client:
+        submit_again(recovery, client, ["charge"])
+        found = recovery.reconcile("--caught-up", "--payments", refunds, text="_1042")
+    assert ([one["key"] for one in found["questions"]], found["by_hand"]) == (["ann"], [])
+
+
+@ON_SQLITE
 def test_text_may_follow_a_step_that_the_backup_has(recovery):
     with recovery.start() as client:
         handle = client.submit("bill_and_wait", recovery.input(name="ann"), key="ann")
