@@ -280,6 +280,7 @@ class ActionPages:
             possible=possible,
             found=found,
             under_way=action.steps_under_way(found) if found else [],
+            is_too_early=bool(found and action.is_for_pivot and queries.may_be_called(found)),
             left_out=[one for one in known.values() if action.leaves_out(one)],
             expected=expected_in(schema),
             skeleton=skeleton_of(schema) if schema else "",

@@ -12,13 +12,14 @@ import pytest
 from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
-from integration.console_buttons import console_buttons, page_of
+from integration.console_buttons import attached_site, console_buttons, page_of
 from integration.payouts_app import CONFIRMED, Bank, BankFolder, Paid, Payout
 from integration.shop import running
 from polling import WAIT_S, until
 from raytx import DefiniteError, Operator, TransactionQuery, connect
 from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
+from raytx.console.queries import Queries
 from raytx.serve import create_app
 from signals import send_signal
 
@@ -123,6 +124,18 @@ def test_a_provider_without_keys_is_called_again_only_on_request(office, monkeyp
     assert office.bank.payouts() == 0
     office.run("raytx retry p --not-served")
     assert office.outcome().committed
+
+
+def test_a_form_asks_about_a_repeated_call_only_once_its_pause_has_ended_it(office):
+    transaction = office.submit(trouble="broken")
+    place = office.client.deployment.place
+    address = f"/acts/new?act=cancel&id={transaction}"
+    with attached_site(place, APP) as site, TestClient(site, "http://127.0.0.1:8300") as browser:
+        assert 'name="not_served"' not in browser.get(address).text
+        office.run("raytx pause --service bank --reason outage")
+        until(lambda: 'name="not_served"' in browser.get(address).text)
+        (pause,) = Queries(place, APP).pauses()
+        assert time.time() * 1_000 >= pause.at_ms + Bank.call_ms_max
 
 
 def test_a_cancel_of_an_unserved_call_needs_its_retries_to_be_paused(office):
@@ -238,6 +251,8 @@ def test_the_console_takes_a_result(office, press):
 def test_the_console_cancels_an_unserved_call(office, press):
     transaction = office.submit(trouble="broken")
     Operator(office.client).pause(service="bank", who="ann", reason="outage")
+    # The form asks for the statement only once the last call has ended.
+    time.sleep(Bank.call_ms_max / 1_000)
     until(lambda: "E_CALL_UNDER_WAY" not in press(transaction, "Cancel", not_served="yes").text)
     assert office.outcome().code == "E_CANCELLED"
 
