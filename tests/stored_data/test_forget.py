@@ -385,7 +385,7 @@ KEPT = {
     # These are derived from keys, and from the names of sagas and fields.
     *("identity", "receipt_name", "parent_name", "doubted_sagas", "served", "marks"),
     # These are digests of a key and its fingerprint.
-    *("caller_identity", "parent_identity"),
+    *("caller_identity", "parent_identity", "former_identity", "lasting_key"),
     # The names of flows.
     "cancelled_series",
     # A redrive's fixed words, and the id of its new attempt.
