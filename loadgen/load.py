@@ -15,7 +15,7 @@ from rich.progress import BarColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
 
 from raytx.admin.audit.auditor import AuditReport, audit
-from raytx.admin.health.bottleneck import find_bottleneck
+from raytx.admin.health.bottleneck import Bottleneck, find_bottleneck
 from raytx.client.client import Client
 from raytx.client.connecting import connect
 from raytx.definitions.settings import FaultSettings, Settings
@@ -25,7 +25,7 @@ from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.checker.check import RECOVERED, Limits, check
 from raytx.loadgen.checker.replay import read_state_before
 from raytx.loadgen.checker.report import CheckReport, verdict
-from raytx.loadgen.clients.cpu_usage import CLIENT, Meter
+from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.clients.interrupts import Interrupts
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch
@@ -63,12 +63,15 @@ CODES_SHOWN: Final = 3
 REPLAY_ROWS_MAX = 5_000
 
 
-def run_plan(plan: LoadPlan, console: Console) -> Summary:
+def run_plan(
+    plan: LoadPlan, console: Console, keep: Callable[[Summary], object] = lambda _: None
+) -> Summary:
     """Place the orders of a plan, then audit the stores and check the history.
 
     After an interrupt, the summary covers the orders so far. A run that ends with an error, or with
     a second interrupt, is also audited and checked. The console shows the result of those checks
-    before the error is raised.
+    before the error is raised. After an error, `keep` also gets a summary of the orders so far, if
+    there are any.
     """
     plan.check()
     check_targets(plan)
@@ -76,7 +79,10 @@ def run_plan(plan: LoadPlan, console: Console) -> Summary:
     capacity = None
     # An invalid trace or flow is reported before anything starts.
     prepared = prepare(plan) if bound_ms is None else None
-    with Evidence("load", console) as evidence, LoadSession(plan, console, evidence) as session:
+    with (
+        Evidence("load", console) as evidence,
+        LoadSession(plan, console, evidence, keep) as session,
+    ):
         if bound_ms is None:
             session.run(plan, prepared)
         else:
@@ -92,16 +98,26 @@ class _SearchInterruptedError(Exception):
 class LoadSession:
     """A context manager that connects, runs several plans in turn, and reports the last plan."""
 
-    def __init__(self, plan: LoadPlan, console: Console, evidence: Evidence) -> None:
+    def __init__(
+        self,
+        plan: LoadPlan,
+        console: Console,
+        evidence: Evidence,
+        keep: Callable[[Summary], object] = lambda _: None,
+    ) -> None:
         self._plan = plan
         self._console = console
         self._evidence = evidence
+        self._keep = keep
+        self._placed: PlacedOrders | None = None
+        self._limit: Bottleneck | None = None
         self._chaos = None if plan.chaos is None else RandomTimeline.parse(plan.chaos)
         self._injections: list[Injection] = []
         self._problems: list[str] = []
         self._interrupts = Interrupts()
         self._defers_interrupts = False
         self._is_concluded = False
+        self._has_failed = False
 
     def __enter__(self) -> Self:
         plan = self._plan
@@ -118,18 +134,20 @@ class LoadSession:
             self._connection = connection.pop_all()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         with self._files_kept:
             try:
                 self._connection.close()
             finally:
-                if not self._is_concluded:
-                    self._check_unfinished()
+                checks = None if self._is_concluded else self._check_unfinished()
+                if isinstance(error, Exception):
+                    self._keep_unfinished(error, checks)
 
     def run(
         self, plan: LoadPlan, prepared: Prepared | None = None, watch: Watch | None = None
     ) -> PlacedOrders:
         """Load the seed data, place every order, and wait until all of them have ended."""
+        self._placed = None
         if ":" in plan.workload:
             plan = replace(plan, first_sample=take_samples(plan.data, plan.samples_max))
             prepared = None
@@ -154,21 +172,47 @@ class LoadSession:
         self._is_concluded = True
         prepared = self._prepared
         placed = self._placed
+        assert placed is not None
         deployment = self.deployment
         plan = prepared.plan
         (audited, checked) = self._check()
-        notes = [] if plan.arrivals is None else list(plan.arrivals.notes)
+        notes = []
         if not self._all_ended or audited.open or placed.tally.orders.outcomes[Answer.UNKNOWN]:
             notes += explain_open_orders(place_at(plan.data), prepared.workload.run, placed.tally)
         if any(flow.is_flow for flow in deployment.app.flows):
             notes += describe_children(place_at(plan.data), prepared.workload.run)
         if not self._all_ended:
             notes.append("transactions of the run were still open when it was audited")
-        summary = Summary(
+        summary = self._summarize(placed, audited, checked, notes)
+        self._evidence.is_failure = summary.has_findings
+        return summary
+
+    def _keep_unfinished(
+        self, error: Exception, checks: tuple[AuditReport, CheckReport] | None
+    ) -> None:
+        placed = self._placed
+        if placed is None or not placed.orders:
+            return
+        reason = str(error) if isinstance(error, RaytxError) else type(error).__name__
+        self._problems.append(f"the run ended early: {reason}")
+        self._has_failed = True
+        audited, checked = checks or (AuditReport(), CheckReport())
+        summary = self._summarize(placed, audited, checked, notes=[])
+        self._keep(replace(summary, is_checked=checks is not None))
+
+    def _summarize(
+        self, placed: PlacedOrders, audited: AuditReport, checked: CheckReport, notes: list[str]
+    ) -> Summary:
+        prepared = self._prepared
+        deployment = self.deployment
+        plan = prepared.plan
+        retries = self._retries.by_service()
+        arrival_notes = [] if plan.arrivals is None else plan.arrivals.notes
+        return Summary(
             run=prepared.workload.run,
             placed={"orders": placed.orders, **placed.contents},
             tally=placed.tally,
-            usage=self._usage,
+            usage=self._usage or self._meter.so_far(),
             audit=audited,
             check=checked,
             seed=plan.seed,
@@ -185,19 +229,28 @@ class LoadSession:
             skipped_returns=placed.skipped,
             unmatched_return_lines=prepared.unmatched_return_lines,
             rows=None if prepared.trace is None else prepared.trace.account(),
-            notes=notes,
+            notes=[*arrival_notes, *notes],
             limit=self._limit,
             ended=placed.ended,
-            step_retries={name: self._retries[name] for name in deployment.app.by_service},
-            timeline=measure_faults(self._injections, placed.ended, deployment.settings.shards),
+            step_retries={name: retries[name] for name in deployment.app.by_service},
+            timeline=measure_faults(
+                self._due_injections(), placed.ended, deployment.settings.shards
+            ),
             chaos_seed=None if self._chaos is None else self._chaos.seed,
             problems=self._problems,
             is_interrupted=self._interrupts.has_come(),
             begin_ns=placed.begin_ns,
             began_at=_local_time(placed.begin_ns).isoformat(timespec="seconds"),
         )
-        self._evidence.is_failure = summary.has_findings
-        return summary
+
+    def _due_injections(self) -> list[Injection]:
+        # Nobody has asked for the times of random faults, so the load may end before them.
+        may_end_first = self._chaos is not None or self._interrupts.has_come() or self._has_failed
+        return [
+            one
+            for one in self._injections
+            if one.strikes or not (may_end_first and one.is_cut_short)
+        ]
 
     def _measure(
         self, place_all: Callable[..., PlacedOrders], drivers: Sequence[ActorStatus] = ()
@@ -210,7 +263,9 @@ class LoadSession:
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
         before = read_statuses(self.deployment.statuses())
         self._faults = _faults_on(plan, self.deployment.settings, before)
-        retries = StepRetries(before)
+        self._retries = retries = StepRetries(before)
+        self._meter = meter
+        self._usage: Usage | None = None
         self._defer_interrupts()
         began_s = time.monotonic()
         with (
@@ -218,8 +273,11 @@ class LoadSession:
             watcher if plan.watch else nullcontext(),
             self._with_faults(plan, retries) as begin_ns,
         ):
-            self._placed = place_all(
-                progress=show, begin_ns=begin_ns, is_interrupted=self._interrupts.has_come
+            self._placed = placed = place_all(
+                progress=show,
+                begin_ns=begin_ns,
+                is_interrupted=self._interrupts.has_come,
+                keep=partial(self._note_placed, retries),
             )
         # Stop measuring only the clients, which are idle by now. The actors' work after the last
         # outcome is still part of an order's cost.
@@ -229,13 +287,18 @@ class LoadSession:
         wait_s = EARLY_END_WAIT_S_MAX if self._interrupts.has_come() else stretched(END_WAIT_S_MAX)
         self._all_ended = self._wait_until_ended(wait_s, began_ms)
         retries.read(after)
-        self._retries = retries.by_service()
         self._usage = meter.stop()
         generator_cores = self._usage.cpu_s.get(CLIENT, 0) / took_s / plan.processes
         self._limit = find_bottleneck(before, after, generator_cores)
         for _ in range(self._usage.restarts):
             history.note(RECOVERED)
-        return self._placed
+        return placed
+
+    def _note_placed(self, retries: StepRetries, placed: PlacedOrders) -> None:
+        """Note what the summary needs after an error, while the deployment is still connected."""
+        self._placed = placed
+        with suppress(RaytxError):
+            retries.read(read_statuses(self.deployment.statuses()))
 
     def _defer_interrupts(self) -> None:
         """From the first order until the session ends, an interrupt must not lose the result."""
@@ -253,6 +316,7 @@ class LoadSession:
         say = partial(self._console.print, highlight=False, markup=False, soft_wrap=True)
         timeline = self._timeline(plan)
         injector = Injector(deployment, timeline, plan.seed, say)
+        self._injections = injector.injections
         leases = Leases(deployment, plan.seeded_faults, timeline)
         with ExitStack() as stack:
             stack.enter_context(leases.held())
@@ -263,13 +327,6 @@ class LoadSession:
                 readers = (retries.read, injector.note_successors)
                 stack.enter_context(sampling_statuses(deployment, *readers))
             yield begin_ns
-        # Nobody has asked for the times of random faults, so the load may end before them.
-        may_end_first = self._chaos is not None or self._interrupts.has_come()
-        self._injections = [
-            one
-            for one in injector.injections
-            if one.strikes or not (may_end_first and one.is_cut_short)
-        ]
         if leases.problem:
             self._problems.append(f"--fault was off for a part of the run: {leases.problem}")
 
@@ -298,7 +355,7 @@ class LoadSession:
         limits = Limits(replay_rows_max=REPLAY_ROWS_MAX)
         return audited, check(history, data, app, limits, audited, earlier=self._earlier)
 
-    def _check_unfinished(self) -> None:
+    def _check_unfinished(self) -> tuple[AuditReport, CheckReport] | None:
         say = partial(self._console.print, highlight=False, soft_wrap=True)
         say("the run ended early; checking the orders placed so far:")
         try:
@@ -311,11 +368,12 @@ class LoadSession:
             # Only print this error, so that the caller still gets the original error that ended the
             # run.
             say(f"[red]the orders placed so far cannot be checked: {escape(str(error))}[/red]")
-            return
+            return None
         worst = f": {audited.violations:,} violations, worst: {audited.worst_violation}"
         details = escape("" if audited.ok else worst)
         say(f"{verdict('audit', ok=audited.ok)}{details}; {audited.open:,} open")
         self._console.print(verdict("history", ok=True) if checked.ok else checked.render())
+        return audited, checked
 
 
 @contextmanager

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from raytx.client.client import Client
 from raytx.deploy.connection.attachment import attach
-from raytx.errors import DefiniteError, IndefiniteError, RaytxError, unreachable_error
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, unreachable_error
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import CLIENT, status_of
 from raytx.loadgen.clients.ended_orders import EndedOrder
@@ -69,8 +69,12 @@ def place(
     watch: Watch | None = None,
     progress: Progress | None = None,
     is_interrupted: Callable[[], bool] = lambda: False,
+    keep: Callable[[PlacedOrders], None] = lambda _: None,
 ) -> PlacedOrders:
-    """Place every order, in a closed loop or at the plan's arrival times; see `Loop`."""
+    """Place every order, in a closed loop or at the plan's arrival times; see `Loop`.
+
+    Before an error is raised, `keep` gets the orders so far.
+    """
     plan = prepared.plan
     source = prepared.workload
     feed = source.feed()
@@ -96,13 +100,21 @@ def place(
             ended=ended,
             is_interrupted=is_interrupted,
         )
-        tally = driver.run()
-        if sender is not None:
-            sender.finish(min(plan.patience_s, END_WAIT_S_MAX), is_interrupted)
-    orders = tally.orders.outcomes.total()
-    return PlacedOrders(
-        tally, feed.skipped, source.contents(orders), orders, driver.begin_ns, ended
-    )
+
+        def counted(tally: Tally) -> PlacedOrders:
+            orders = tally.orders.outcomes.total()
+            contents = source.contents(orders)
+            return PlacedOrders(tally, feed.skipped, contents, orders, driver.begin_ns, ended)
+
+        placed = None
+        try:
+            placed = counted(driver.run())
+            if sender is not None:
+                sender.finish(min(plan.patience_s, END_WAIT_S_MAX), is_interrupted)
+        except Exception:
+            keep(placed or counted(driver.abandon()))
+            raise
+    return placed
 
 
 class _Child(NamedTuple):
@@ -115,6 +127,11 @@ class _Failure(NamedTuple):
     kind: type[DefiniteError | IndefiniteError]
     code: str
     text: str
+    placed: PlacedOrders | None = None
+
+    @property
+    def error(self) -> RaytxError:
+        return self.kind(self.code, self.text)
 
 
 class MultiProcessRun:
@@ -131,22 +148,31 @@ class MultiProcessRun:
         progress: Progress,
         begin_ns: int | None = None,
         is_interrupted: Callable[[], bool] = lambda: False,
+        keep: Callable[[PlacedOrders], None] = lambda _: None,
     ) -> PlacedOrders:
-        """Start placing orders in all processes at once, and raise the first error that occurs."""
+        """Start placing orders in all processes at once, and raise the first error that occurs.
+
+        An error stops the other processes. Before it is raised, `keep` gets the orders so far,
+        except those of a process that has died.
+        """
         begin_ns = begin_ns or time.perf_counter_ns() + HEAD_START_NS
         for child in self._children:
             child.pipe.send(begin_ns)
         shown: dict[str, tuple[Tally, int]] = {}
         placed: dict[str, PlacedOrders] = {}
+        errors: list[RaytxError] = []
         is_stopping = False
         while left := [child for child in self._children if child.name not in placed]:
-            if is_interrupted() and not is_stopping:
+            if (errors or is_interrupted()) and not is_stopping:
                 is_stopping = True
                 _release(left)
             ready = wait([child.pipe for child in left], timeout=1.0)
             for child in (child for child in left if child.pipe in ready):
                 message = _receive(child)
-                if isinstance(message, PlacedOrders):
+                if isinstance(message, _Failure):
+                    errors.append(message.error)
+                    placed[child.name] = message.placed or PlacedOrders(Tally(frozenset()))
+                elif isinstance(message, PlacedOrders):
                     placed[child.name] = message
                 else:
                     shown[child.name] = message
@@ -154,7 +180,11 @@ class MultiProcessRun:
                 sum_tallies(tally for tally, _ in shown.values()),
                 sum(in_flight for _, in_flight in shown.values()),
             )
-        return _together(list(placed.values()), begin_ns)
+        together = _together(list(placed.values()), begin_ns)
+        if errors:
+            keep(together)
+            raise errors[0]
+        return together
 
 
 @contextmanager
@@ -185,7 +215,8 @@ def driver_processes(
         for child in children:
             if not child.pipe.poll(READY_S_MAX):
                 raise unreachable_error(f"{child.name} was not ready within {READY_S_MAX:.0f} s")
-            _receive(child)
+            if isinstance(message := _receive(child), _Failure):
+                raise message.error
         yield MultiProcessRun(children)
         _release(children)
         for child in children:
@@ -212,10 +243,11 @@ def _release(children: Sequence[_Child]) -> None:
 def _receive(child: _Child) -> Any:
     try:
         message = child.pipe.recv()
-    except EOFError:
-        raise unreachable_error(f"{child.name} has died; its orders may have been placed") from None
+    except EOFError, ConnectionError:
+        text = f"{child.name} has died; its orders may have been placed"
+        return _Failure(IndefiniteError, ErrorCode.UNREACHABLE, text)
     if isinstance(message, _Failure):
-        raise message.kind(message.code, f"{child.name}: {message.text}")
+        return message._replace(text=f"{child.name}: {message.text}")
     return message
 
 
@@ -239,6 +271,7 @@ def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
     # The parent gets these signals too, and then stops this process.
     for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
+    kept: list[PlacedOrders] = []
     try:
         baskets = pipe.recv()
         with (
@@ -255,6 +288,7 @@ def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
                 begin_ns=pipe.recv(),
                 progress=partial(_send_progress, pipe),
                 is_interrupted=pipe.poll,
+                keep=kept.append,
             )
             writer.flush()
             pipe.send(placed)
@@ -265,7 +299,7 @@ def _work(plan: LoadPlan, run: str, history: Path, pipe: Connection) -> None:
         return
     except RaytxError as error:
         kind = DefiniteError if isinstance(error, DefiniteError) else IndefiniteError
-        pipe.send(_Failure(kind, str(error.code), error.message))
+        pipe.send(_Failure(kind, str(error.code), error.message, *kept))
 
 
 def _send_progress(pipe: Connection, tally: Tally, in_flight: int) -> None:

@@ -9,16 +9,25 @@ from raytx.loadgen.fault_targets import check_targets
 from raytx.loadgen.load import run_plan
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import LoadResult
+from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.results.sweep import describe_run
 from raytx.storage.engines import place_at
 
 
 def run_sweep(plans: Sequence[LoadPlan], console: Console) -> Iterator[LoadResult]:
-    """Yield the result of each plan. The details of a run that fails go to the console."""
+    """Yield the result of each plan. The details of a run that fails go to the console.
+
+    If an error ends a run midway, its result so far is yielded before the error is raised.
+    """
     _check(plans)
     for number, plan in enumerate(plans, 1):
         console.print(f"run {number} of {len(plans)}", highlight=False)
-        summary = run_plan(plan, console)
+        unfinished: list[Summary] = []
+        try:
+            summary = run_plan(plan, console, keep=unfinished.append)
+        except Exception:
+            yield from map(Summary.result, unfinished)
+            raise
         result = summary.result()
         rate = f"{result.committed_per_s:,.0f} committed/s, {result.failed_share:.1%} failed"
         console.print(f"  {describe_run(result)}: {rate}", highlight=False)

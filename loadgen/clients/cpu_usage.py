@@ -131,6 +131,10 @@ class Meter:
                 watched.read()
                 watched.is_counted = False
 
+    def so_far(self) -> Usage:
+        """Return the usage up to the last sample, without asking the deployment."""
+        return replace(self._usage, cpu_s=self._spent(), restarts=self.recovered)
+
     def stop(self) -> Usage:
         self._executor.shutdown()
         self._take_statuses()

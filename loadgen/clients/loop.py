@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.client.handle import Outcome
+from raytx.errors import ErrorCode
 from raytx.loadgen.clients.ended_orders import EndedOrder
 from raytx.loadgen.clients.measurements import AT_ONCE, NS, Progress, Tally, Times, Watch
 from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work
@@ -81,6 +82,16 @@ class Loop:
         # Latencies that have not been added to the tally yet. The key is the second, and whether
         # the order began after the warm-up.
         self._latencies_us = defaultdict[tuple[int, bool], "array[int]"](lambda: array("q"))
+
+    def abandon(self) -> Tally:
+        """Return the tally of a loop that has raised. The transactions in flight are unknown."""
+        # The progress callback may have been the cause.
+        self.progress = None
+        now_ns = time.perf_counter_ns()
+        with self._lock:
+            for number in list(self._flights):
+                self._record(number, Answer.UNKNOWN, ErrorCode.PENDING, now_ns)
+        return self._finish(min(self._stop_ns, now_ns))
 
     def _begin(self, times: Times) -> None:
         now_ns = time.perf_counter_ns()

@@ -57,6 +57,7 @@ SAMPLE_GAP_NS_MAX: Final = NS
 # 1/100 s.
 LAST_NS_MIN: Final = NS // 10
 INTERRUPTED: Final = "the run was interrupted, so its figures cover only a part of the load"
+UNCHECKED: Final = "the audit and the check of the history could not be run"
 _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN)
 
 
@@ -75,6 +76,7 @@ class Summary:
         began_at: the same moment as local ISO 8601 time, with its UTC offset.
         chaos_seed: the seed of `--chaos`, if the timeline was random.
         problems: further reasons for which the run fails.
+        is_checked: false if the stores could not be read, so that `audit` and `check` are empty.
     """
 
     run: str
@@ -95,6 +97,7 @@ class Summary:
     chaos_seed: int | None = None
     problems: Sequence[str] = ()
     is_interrupted: bool = False
+    is_checked: bool = True
     capacity: CapacityResult | None = None
     begin_ns: int = 0
     began_at: str = ""
@@ -111,7 +114,7 @@ class Summary:
 
     def failures(self) -> list[str]:
         """Return every reason for which the run is not ok."""
-        found = []
+        found = [] if self.is_checked else [UNCHECKED]
         if not self.audit.ok:
             found.append(f"the audit failed: {self.audit.to_json().get('worst_violation')}")
         if not self.check.ok:
@@ -139,6 +142,7 @@ class Summary:
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data for `--json`. Each field's name includes its unit."""
+        unchecked = {} if self.is_checked else {"ok": False}
         plain = {
             "schema_version": RESULT_SCHEMA,
             "ok": self.ok,
@@ -170,8 +174,8 @@ class Summary:
             "step_retries": dict(self.step_retries),
             "wrong_outcomes": [str(found.first) for found in self._wrong_outcomes()],
             "wrong_outcomes_count": sum(found.count for found in self._wrong_outcomes()),
-            "audit": self.audit.to_json(),
-            "history": self.check.to_json(),
+            "audit": self.audit.to_json() | unchecked,
+            "history": self.check.to_json() | unchecked,
             "seed": self.seed,
             "settings": dict(self.settings),
             "notes": self.all_notes(),

@@ -1,5 +1,6 @@
 """Start each fault of a timeline when it is due, and find out afterwards whether it has struck."""
 
+import sys
 import threading
 import time
 import uuid
@@ -89,8 +90,10 @@ class Injector:
             thread.join()
             for injection, timed in zip(self.injections, self._timed, strict=True):
                 self._end(injection, timed)
-        for injection, timed in zip(self.injections, self._timed, strict=True):
-            self._count(injection, timed)
+            # A second interrupt discards the result, so it must not wait for the counts.
+            if not isinstance(sys.exception(), KeyboardInterrupt):
+                for injection, timed in zip(self.injections, self._timed, strict=True):
+                    self._count(injection, timed)
 
     def note_successors(self, statuses: Sequence[ActorStatus]) -> None:
         now_s = self._now_s()

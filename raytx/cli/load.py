@@ -271,10 +271,17 @@ class LoadCommand:
         show(result, as_json=self.as_json)
 
     def _run(self, plan: LoadPlan, files: OutputFiles) -> None:
-        with report_errors(as_json=self.as_json), reserve_stdout():
-            from raytx.loadgen.load import run_plan  # noqa: PLC0415 - as above
+        """The orders so far are saved even if an error ends the run."""
+        unfinished: list[Summary] = []
+        try:
+            with report_errors(as_json=self.as_json), reserve_stdout():
+                from raytx.loadgen.load import run_plan  # noqa: PLC0415 - as above
 
-            summary = run_plan(plan, Console(emoji=False, stderr=True))
+                summary = run_plan(plan, Console(emoji=False, stderr=True), unfinished.append)
+        finally:
+            for part in unfinished:
+                for write in files.writers(part.to_json(), [part.result()]):
+                    self._write(write)
         raise typer.Exit(self._present(summary, [summary.result()], files))
 
     def _sweep(self, plans: list[LoadPlan], files: OutputFiles) -> None:

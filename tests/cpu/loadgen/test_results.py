@@ -518,7 +518,7 @@ def test_the_result_is_shown_even_if_its_files_cannot_be_written(
     page = tmp_path / "page.html"
     place.mkdir()
 
-    def run_plan(_plan, _console):
+    def run_plan(_plan, _console, _keep):
         place.rmdir()
         return summary(**found)
 

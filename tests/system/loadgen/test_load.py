@@ -16,6 +16,7 @@ from raytx.definitions.settings import Settings
 from raytx.errors import DefiniteError, IndefiniteError
 from raytx.loadgen import load, place
 from raytx.loadgen.clients.arrivals import Arrivals
+from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.load import run_plan
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import CapacityResult
@@ -155,6 +156,27 @@ def test_drivers_write_their_histories_when_a_run_is_interrupted(tmp_path, monke
     with pytest.raises(KeyboardInterrupt), place.driver_processes(plan, "run", [history]):
         raise KeyboardInterrupt
     assert history.read_text() == "noted"
+
+
+def _places_until_released_or_dies(plan, _run, _history, pipe):
+    pipe.recv()
+    pipe.send("ready")
+    pipe.recv()
+    if plan.index == 1:
+        pipe.recv()
+        pipe.send(place.PlacedOrders(Tally(), orders=7))
+
+
+def test_the_orders_of_the_other_drivers_are_kept_if_one_dies(tmp_path, monkeypatch):
+    monkeypatch.setattr(place, "_work", _places_until_released_or_dies)
+    plan = LoadPlan(data=tmp_path, app="a:b", processes=2)
+    kept = []
+    with (
+        pytest.raises(IndefiniteError, match="driver-0 has died"),
+        place.driver_processes(plan, "run", [tmp_path / "a", tmp_path / "b"]) as drivers,
+    ):
+        drivers.place(lambda *_: None, keep=kept.append)
+    assert [placed.orders for placed in kept] == [7]
 
 
 def test_violations_of_an_interrupted_run_are_shown(run, monkeypatch):

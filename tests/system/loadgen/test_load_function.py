@@ -7,7 +7,7 @@ import signal
 import pytest
 from typer.testing import CliRunner
 
-from raytx import DefiniteError, FaultSettings, Settings, connect
+from raytx import DefiniteError, FaultSettings, IndefiniteError, Settings, connect
 from raytx.cli.main import cli
 from raytx.loadgen import run_load
 from raytx.loadgen.clients.loop import Loop
@@ -174,3 +174,59 @@ def test_a_wrong_argument_is_named(tmp_path, options):
     with pytest.raises(DefiniteError, match=next(iter(options))):
         run_load("data", **options)
     assert not (tmp_path / "data").exists()
+
+
+@pytest.fixture
+def failing_loop(monkeypatch):
+    """Make the loop fail at its first report after an order has ended."""
+    report = Loop._report
+    errors = [IndefiniteError("E_UNREACHABLE", "the deployment is gone")]
+
+    def report_or_fail(loop):
+        if loop.ended and errors:
+            raise errors.pop()
+        report(loop)
+
+    monkeypatch.setattr(Loop, "_report", report_or_fail)
+
+
+@pytest.mark.usefixtures("failing_loop")
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--rate 20 --duration 3600",
+        "--concurrency 2 --duration 3 --orders 1000000",
+        "--rate 20,30 --duration 3600 --warm-up 0",
+    ],
+)
+def test_a_run_that_ends_with_an_error_is_saved(tmp_path, words):
+    files = "--save result.json --orders-csv orders.csv"
+    done = command(f"{words} --workload uniform --lines 1 {files}")
+    (result,) = read_results(tmp_path / "result.json")
+    assert "error E_UNREACHABLE" in done.stderr
+    assert done.exit_code not in (0, 130)
+    assert result.failures == ["the run ended early: E_UNREACHABLE: the deployment is gone"]
+    assert (result.audit["ok"], result.history["ok"]) == (True, True)
+    assert len(read_csv(tmp_path / "orders.csv")) == result.orders >= result.committed > 0
+
+
+@pytest.mark.usefixtures("failing_loop")
+def test_the_function_saves_the_faults_so_far_before_it_raises(tmp_path):
+    at = ["0s..1h:payment.latency_ms=1", "30m..1h:partition=log"]
+    with pytest.raises(IndefiniteError, match="is gone"):
+        run_load("data", **SMALL, rate_per_s=20, duration_s=3_600, at=at, report="page.html")
+    page = (tmp_path / "page.html").read_text()
+    assert "NOT OK: the run ended early" in page
+    assert page.count('data-name="first commit"') == 1
+
+
+def test_a_run_that_cannot_be_audited_is_saved_as_unchecked(tmp_path, monkeypatch):
+    def audit(*_):
+        raise IndefiniteError("E_UNREACHABLE", "the database is gone")
+
+    monkeypatch.setattr("raytx.loadgen.load.audit", audit)
+    with pytest.raises(IndefiniteError, match="is gone"):
+        run_load("data", **SMALL, orders=5, save="result.json")
+    (result,) = read_results(tmp_path / "result.json")
+    assert result.committed == 5
+    assert (result.ok, result.audit["ok"], result.history["ok"]) == (False, False, False)
