@@ -19,7 +19,9 @@ from raytx.admin.health.bottleneck import Bottleneck, find_bottleneck
 from raytx.client.client import Client
 from raytx.client.connecting import connect
 from raytx.definitions.settings import FaultSettings, Settings
+from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.connection.rehearsal import HOW_TO_REHEARSE
+from raytx.deploy.databases.own_databases import database_opener
 from raytx.errors import RaytxError, config_error
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.checker.check import RECOVERED, Limits, check
@@ -126,6 +128,7 @@ class LoadSession:
             path = plan.history or self._evidence.path / "history.jsonl"
             self._files = files.enter_context(histories(path))
             client = connection.enter_context(connected(plan))
+            _check_databases(plan, client.deployment)
             history = connection.enter_context(HistoryWriter(self._files.main, "load"))
             self.deployment = client.deployment
             self._client = RecordedClient(client, history, plan.observed)
@@ -389,6 +392,17 @@ def connected(plan: LoadPlan) -> Iterator[Client]:
         if joins or not client.deployment.owned:
             check_attached(plan, client.deployment.settings)
         yield client
+
+
+def _check_databases(plan: LoadPlan, deployment: Deployment) -> None:
+    """Raise before the first order if the audit could not read a service's database.
+
+    A running deployment has the URLs from its own environment, which this process may lack.
+    """
+    for name, service in deployment.app.databases.items():
+        if name in deployment.record.services:
+            open_database = database_opener(place_at(plan.data), service)
+            open_database().close()
 
 
 def _faults_on(
