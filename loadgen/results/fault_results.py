@@ -84,8 +84,7 @@ def _measure(injection: Injection, recoveries: Recoveries) -> FaultResult:
         strikes=injection.strikes,
     )
     if injection.failure:
-        failure = f"the fault {scheduled} did not strike: {injection.failure}"
-        return result.model_copy(update={"failure": failure})
+        return result.model_copy(update={"failure": injection.failure})
     recovery = recoveries.after(fault, injection.replaced_s)
     hung = f"no order got an outcome after the fault {scheduled}, within --patience"
     measured = {
@@ -118,5 +117,5 @@ def _by_code(counts: Mapping[str, int]) -> str:
 
 def _after(fault: FaultResult, seconds: float | None) -> str:
     if not fault.strikes:
-        return "did not strike"
+        return "no strike seen"
     return "not seen" if seconds is None else f"{seconds:.2f} s"

@@ -50,9 +50,15 @@ class Injection:
 
     @property
     def failure(self) -> str:
-        """Why the fault has not struck, or "" if it has."""
+        """Why the fault fails the run, or "" if it has struck."""
         if self.strikes:
             return ""
+        subject = f"the fault {self.scheduled}"
+        if self.actual and self.problem:
+            return f"{subject} began, but its strikes cannot be counted: {self.problem}"
+        return f"{subject} did not strike: {self._why_missed()}"
+
+    def _why_missed(self) -> str:
         if self.problem:
             return self.problem
         if self.actual is None:

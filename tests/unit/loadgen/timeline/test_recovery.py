@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 
 from raytx.loadgen.clients.ended_orders import EndedOrder
-from raytx.loadgen.results.fault_results import chaos_result, measure_faults
+from raytx.loadgen.results.fault_results import chaos_result, fault_rows, measure_faults
 from raytx.loadgen.timeline.injector import Injection
 from raytx.loadgen.timeline.schedule import parse_timeline
 from raytx.loadgen.workloads.workload import Answer
@@ -84,3 +84,11 @@ def test_a_fault_without_a_strike_fails_the_run_and_has_no_figures():
 
 def test_random_faults_of_which_none_has_struck_fail_the_run():
     assert "before any fault struck" in chaos_result(1, [])["failures"][0]
+
+
+def test_a_fault_whose_strikes_cannot_be_counted_is_not_said_to_have_missed():
+    (fault,) = parse_timeline(["10..20:partition=log"])
+    injection = Injection(fault, actual=fault, problem="no actor answers")
+    (result,) = measure_faults([injection], [], shards=1)
+    assert result.failure.endswith("began, but its strikes cannot be counted: no actor answers")
+    assert fault_rows([result])[0]["first commit"] == "no strike seen"
