@@ -25,9 +25,9 @@ class EndedOrder(msgspec.Struct, frozen=True, gc=False):
         return round((self.ended_s - self.began_s) * 1_000, 3)
 
 
-def percentiles_ms(orders: Iterable[EndedOrder], answer: Answer) -> dict[str, float]:
-    """Return the percentiles and the maximum of the latencies of one outcome, if there are any."""
-    latencies_ms = sorted(order.latency_ms for order in orders if order.answer is answer)
+def percentiles_ms(orders: Iterable[EndedOrder], *answers: Answer) -> dict[str, float]:
+    """Return the percentiles and the maximum of the latencies of these outcomes, if any."""
+    latencies_ms = sorted(order.latency_ms for order in orders if order.answer in answers)
     if not latencies_ms:
         return {}
     return {

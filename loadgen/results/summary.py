@@ -28,6 +28,7 @@ from raytx.loadgen.clients.ended_orders import EndedOrder, percentiles_ms
 from raytx.loadgen.clients.measurements import NS, RunCounts, Second, Tally
 from raytx.loadgen.results.fault_results import chaos_result, fault_rows, fault_table
 from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, FaultResult, LoadResult
+from raytx.loadgen.results.sweep import describe_rate
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
 from raytx.orchestrator.transaction_log.queries import (
     LIMIT_MAX,
@@ -59,6 +60,8 @@ LAST_NS_MIN: Final = NS // 10
 INTERRUPTED: Final = "the run was interrupted, so its figures cover only a part of the load"
 UNCHECKED: Final = "the audit and the check of the history could not be run"
 _KINDS: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN)
+# A rejected order never began, so it has no latency.
+_TIMED: Final = (Answer.COMMITTED, Answer.ABORTED, Answer.UNKNOWN)
 
 
 @dataclass(slots=True)
@@ -250,11 +253,14 @@ class Summary:
         return answered > 0 and not tally.latencies.get_total_count() and not tally.lateness_us
 
     def latency_ms(self) -> dict[str, float]:
+        # The histogram rounds, so its figures could contradict those of each outcome.
+        if exact_ms := self._latency_of(*_TIMED):
+            return exact_ms
         return self.tally.latency_ms() | {"max": self.tally.latencies.get_max_value() / 1_000}
 
-    def _latency_of(self, answer: Answer) -> dict[str, float]:
+    def _latency_of(self, *answers: Answer) -> dict[str, float]:
         warm_up_s = self.settings.get("warm_up_s") or 0
-        return percentiles_ms((one for one in self.ended if one.began_s >= warm_up_s), answer)
+        return percentiles_ms((one for one in self.ended if one.began_s >= warm_up_s), *answers)
 
     def cpu_us_per_order(self) -> dict[str, float]:
         """Return microseconds of CPU per committed or aborted order, by role; empty without orders.
@@ -298,8 +304,8 @@ class Summary:
         if capacity is not None:
             bound = f"p99 within {capacity.p99_ms_max:g} ms"
             rows["capacity"] = f"{capacity.rate_per_s:,.0f}/s with {bound}"
-        rows["committed/s"] = f"{tally.committed_per_s:,.0f}"
-        rows["outcomes/s"] = f"{tally.orders_per_s:,.0f}"
+        rows["committed/s"] = describe_rate(tally.committed_per_s)
+        rows["outcomes/s"] = describe_rate(tally.orders_per_s)
         rows["latency ms"] = _listed(self.latency_ms(), 1)
         for answer in (Answer.COMMITTED, Answer.ABORTED):
             if latency_ms := self._latency_of(answer):
@@ -408,7 +414,6 @@ def seconds_of(
             in_flight += begun[number] - len(by_second[number])
         else:
             in_flight = second.in_flight
-        percentiles = {f"p{at}_ms": second.percentile_ms(at) for at in (50, 99)}
         cpu_share, busy = timeline.within(begin_ns + number * NS, begin_ns + (number + 1) * NS)
         found.append(
             {
@@ -416,14 +421,21 @@ def seconds_of(
                 "offered": second.offered,
                 **outcomes,
                 "in_flight": in_flight,
-                **percentiles,
-                "max_ms": second.percentile_ms(100),
+                **_latencies(second, by_second[number]),
                 "cpu_share": {role: round(share, 3) for role, share in cpu_share.items()},
                 "busy": None if busy is None else round(busy, 3),
                 **_latencies_by_outcome(by_second[number]),
             }
         )
     return found
+
+
+def _latencies(second: Second, orders: Sequence[EndedOrder]) -> dict[str, float | None]:
+    exact_ms = percentiles_ms(orders, *_TIMED)
+    return {
+        f"{name}_ms": exact_ms[name] if exact_ms else second.percentile_ms(percent)
+        for name, percent in (("p50", 50), ("p99", 99), ("max", 100))
+    }
 
 
 def _latencies_by_outcome(orders: Sequence[EndedOrder]) -> dict[str, float | None]:

@@ -20,6 +20,8 @@ _LOAD_AND_SHARDS: Final = frozenset({"concurrency", "rate_per_s", "shards"})
 # The places at which a long heading is broken in a terminal.
 _BREAKS: Final = re.compile(r"(?<=\.)|_(?=ms$)|(?=/s$)| (?=p50)")
 _OFTEN_EMPTY: Final = ("abort p50 ms", "retries")
+# A whole number would misstate a lower rate by more than 5%.
+_LOW_RATE_PER_S: Final = 10
 
 
 @dataclass(frozen=True)
@@ -131,11 +133,15 @@ def describe_shards(run: LoadResult) -> str:
     return plural(run.shards, "shard") if run.shards else ""
 
 
+def describe_rate(per_s: float) -> str:
+    return f"{per_s:.1f}" if 0 < per_s < _LOW_RATE_PER_S else f"{per_s:,.0f}"
+
+
 def _figures(run: LoadResult) -> dict[str, str]:
     cost = run.cpu_us_per_order.get("total")
     retries = run.step_retries
     return {
-        "committed/s": f"{run.committed_per_s:,.0f}",
+        "committed/s": describe_rate(run.committed_per_s),
         "p50 ms": _ms(run.latency_of_commits_ms, "p50"),
         "p99 ms": _ms(run.latency_of_commits_ms, "p99"),
         "failed": f"{run.failed_share:.1%}",

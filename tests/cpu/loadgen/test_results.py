@@ -77,6 +77,10 @@ def tally(latencies=(1_000, 2_000, 50_000)):
     return made
 
 
+def ended_orders(latency_s=2.1):
+    return [EndedOrder("key", "place_order", 2.7 - latency_s, 2.7, Answer.COMMITTED)] * 4
+
+
 def summary(**changes):
     values = {
         "run": "run",
@@ -87,7 +91,7 @@ def summary(**changes):
         "check": CheckReport(),
         "seed": 1,
         "settings": {"workload": "retail", "concurrency": 4, "warm_up_s": 0.5, "data": "x"},
-        "ended": [EndedOrder("key", "place_order", 0.6, 2.7, Answer.COMMITTED)] * 4,
+        "ended": ended_orders(),
         "begin_ns": BEGIN_NS,
         "began_at": "2026-12-22T13:36:41+01:00",
         "capacity": CapacityResult(
@@ -373,6 +377,7 @@ def test_the_report_page_of_a_failed_run_says_so_and_escapes_its_text(tmp_path):
 def test_compared_results_are_shown_as_ratios():
     faster = summary(
         tally=tally((500, 1_000, 25_000)),
+        ended=ended_orders(1.05),
         settings={"workload": "retail", "concurrency": 8, "data": "y"},
     )
     faster.tally.ended_in_window = 6
@@ -548,11 +553,11 @@ def test_commands_compare_and_plot_saved_results(tmp_path):
     second = tmp_path / "b.json"
     page = tmp_path / "page.html"
     first.write_text(json.dumps(summary().to_json()))
-    second.write_text(json.dumps(summary(tally=tally((9_000,))).to_json()))
+    second.write_text(json.dumps(summary(ended=ended_orders(0.21)).to_json()))
     compared = CliRunner().invoke(cli, ["load", "compare", str(first), str(second), "--json"])
     assert compared.exit_code == 0
     assert json.loads(compared.output)["figures"]["latency max ms"]["ratios"][1] == pytest.approx(
-        9 / 50, rel=0.01
+        0.1, rel=0.01
     )
     assert (
         "ratio to the first"

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from array import array
 
 import pytest
@@ -9,6 +10,7 @@ from rich.console import Console
 
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
+from raytx.loadgen.clients.ended_orders import EndedOrder
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
@@ -268,3 +270,23 @@ def test_other_programs_are_named_only_if_they_filled_the_machine(
     samples = [CpuSample(0, {}, 0.0), CpuSample(2 * 10**9, {"log": own_s}, busy)]
     notes = summary(usage=Usage(samples=samples)).all_notes()
     assert ["took 75% of its CPU" in note for note in notes] == ([True] if is_noted else [])
+
+
+def test_the_latencies_of_all_orders_agree_with_those_of_their_only_outcome():
+    ends_s = (0.913622, 0.876097, 0.5058)
+    tally = Tally()
+    tally.record(array("q", [round(end_s * 1e6) for end_s in ends_s]), 0, warm=True)
+    ended = [EndedOrder("key", "place_order", 0, end_s, Answer.COMMITTED) for end_s in ends_s]
+    refused = EndedOrder("key", "place_order", 0, 0.001, Answer.REJECTED)
+    plain = summary(tally=tally, ended=[*ended, refused]).to_json()
+    (second,) = plain["seconds"]
+    assert plain["latency_ms"] == plain["committed_latency_ms"]
+    assert second["p50_ms"] == second["committed_p50_ms"] == 876.097
+    assert second["max_ms"] == second["committed_p99_ms"] == 913.622
+
+
+def test_a_low_rate_is_not_rounded_to_zero():
+    out = io.StringIO()
+    slow = summary(tally=Tally(window_s=10.0, ended_in_window=4, committed_in_window=3))
+    Console(file=out, width=160).print(slow.render())
+    assert re.search(r"committed/s\W+0\.3 .*\n.*outcomes/s\W+0\.4 ", out.getvalue())
