@@ -8,9 +8,10 @@ from raytx.errors import config_error, invalid_input
 from raytx.loadgen.fault_targets import check_targets
 from raytx.loadgen.load import run_plan
 from raytx.loadgen.load_plan import LoadPlan
+from raytx.loadgen.results.differences import as_text
 from raytx.loadgen.results.schema import LoadResult
 from raytx.loadgen.results.summary import Summary
-from raytx.loadgen.results.sweep import describe_run
+from raytx.loadgen.results.sweep import describe_rate, describe_run
 from raytx.storage.engines import place_at
 
 
@@ -29,13 +30,21 @@ def run_sweep(plans: Sequence[LoadPlan], console: Console) -> Iterator[LoadResul
             yield from map(Summary.result, unfinished)
             raise
         result = summary.result()
-        rate = f"{result.committed_per_s:,.0f} committed/s, {result.failed_share:.1%} failed"
-        console.print(f"  {describe_run(result)}: {rate}", highlight=False)
+        console.print(f"  {_describe(result)}", highlight=False)
         if summary.has_findings:
             console.print(summary.render())
         yield result
         if result.interrupted:
             return
+
+
+def _describe(result: LoadResult) -> str:
+    settings = [describe_run(result)]
+    settings += [f"{name}={as_text(value)}" for name, value in result.simulated_failures.items()]
+    if deadline_ms := result.settings.get("deadline_ms"):
+        settings.append(f"deadline {deadline_ms} ms")
+    rate = describe_rate(result.committed_per_s)
+    return f"{', '.join(settings)}: {rate} committed/s, {result.failed_share:.1%} failed"
 
 
 def _check(plans: Sequence[LoadPlan]) -> None:

@@ -62,6 +62,7 @@ def test_a_sweep_over_faults_and_deadlines_gives_one_table_page_and_csv(tmp_path
     done = command(f"--orders 5 --lines 1 --fault payment.decline=0,1 --deadline 1m,2m {files}")
     assert done.exit_code == 0, done.output
     assert "ok in all 4 runs" in done.stdout
+    assert "payment.decline=1, deadline 120000 ms: " in " ".join(done.stderr.split())
     found = {
         (row["deadline_ms"], float(row["payment.decline"]), row["outcome"])
         for row in read_csv(tmp_path / "orders.csv")
