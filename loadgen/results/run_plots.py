@@ -33,11 +33,11 @@ def plots_of_run(result: LoadResult) -> list[tuple[str, Plot]]:
     has_failed = result.aborted or result.rejected
     plots: list[tuple[str, Plot, object]] = [
         ("Committed orders", plot_commits, seconds),
-        ("Aborted and refused orders", plot_failures, seconds),
+        ("Aborted and rejected orders", plot_failures, seconds),
         ("Latency", plot_latency, seconds),
         ("Orders in flight", plot_in_flight, seconds),
         ("Latency distribution", _distribution, True),
-        ("Aborted and refused orders by reason", _reasons, has_failed),
+        ("Aborted and rejected orders by reason", _reasons, has_failed),
         ("CPU per order by role", _cpu, True),
         ("Processors used", _utilisation, any(second.cpu_share for second in seconds)),
         ("Capacity search", _capacity, result.capacity),
