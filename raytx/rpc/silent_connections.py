@@ -11,7 +11,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from raytx.errors import IndefiniteError
+from raytx.errors import IndefiniteError, unreachable_error
 from raytx.rpc.transport import ActorConnections, ActorPort, retrieve_exception
 from raytx.telemetry.event_log import log_event
 
@@ -57,9 +57,16 @@ class _Link:
             port = self._ports[method] = self._connection(self._actor, method)
         if self._watch is None:
             self._watch = asyncio.create_task(self._watch_calls())
+        connection = self._connection
         self._in_flight += 1
         try:
             answer = await port.call(payload)
+        except asyncio.CancelledError:
+            # Closing a connection cancels its attempt to connect, which must not end the caller.
+            caller = asyncio.current_task()
+            if connection is self._connection or (caller and caller.cancelling()):
+                raise
+            raise unreachable_error(f"{self._actor}: the connection was replaced") from None
         finally:
             self._in_flight -= 1
         self._answered += 1

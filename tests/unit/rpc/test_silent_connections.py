@@ -3,7 +3,10 @@ import asyncio
 import pytest
 
 from raytx.errors import IndefiniteError, unreachable_error
+from raytx.rpc import connection as sockets
+from raytx.rpc.framing import encode
 from raytx.rpc.silent_connections import WatchedConnections
+from raytx.wire.address import ActorAddress
 from unit.waiting import in_virtual_time
 
 
@@ -105,3 +108,31 @@ async def test_a_busy_or_idle_connection_gets_no_pings():
     await asyncio.sleep(60)
     assert network.pings == 0
     assert len(asyncio.all_tasks()) == 1
+
+
+class LosesFirstLookup:
+    """Ray's calls to an actor that has no socket. The first request for its address is lost."""
+
+    timeout_s = None
+
+    def __init__(self):
+        self.calls = 0
+
+    async def call(self, _payload):
+        self.calls += 1
+        if self.calls == 1:
+            await asyncio.Event().wait()
+        return encode(ActorAddress("", b""))
+
+
+@in_virtual_time
+async def test_a_call_that_is_still_connecting_fails_without_cancelling_its_caller():
+    ray_port = LosesFirstLookup()
+    connections = WatchedConnections(sockets.SocketTransport(lambda _actor, _method: ray_port))
+    port = connections("log", "append")
+    caller = asyncio.create_task(port.call(b""))
+    await asyncio.wait([caller], timeout=1)
+    assert not caller.cancelled()
+    assert isinstance(caller.exception(), IndefiniteError)
+    assert await port.call(b"")
+    connections.close()
