@@ -2,6 +2,7 @@
 
 import os
 import pickle
+import sys
 import uuid
 from contextlib import closing
 from datetime import UTC, date, datetime, timedelta, timezone
@@ -13,7 +14,7 @@ import numpy as np
 import pytest
 from pydantic import BaseModel, Field, SecretStr, create_model
 
-from integration import invoices_app
+from integration import batch_app, invoices_app
 from integration.invoices_app import Card, Invoice, Note, Tier, Transfer, bill, prices
 from integration.set_ups import SET_UPS, deployed
 from integration.without_app import without_app
@@ -31,6 +32,7 @@ from raytx import (
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 APP = "integration.invoices_app:app"
+BATCH_APP = "integration.batch_app:app"
 ANN = {"customerId": "Ann"}
 INPUTS = [
     ANN,
@@ -161,6 +163,26 @@ def test_every_request_by_name_needs_no_app(client):
 
     without_app(use, client.deployment.place.data)
     assert client.lookup(key="unread").outcome(WAIT_S).committed
+
+
+def test_a_batch_is_started_watched_and_cancelled_without_the_app(tmp_path):
+    def use(client, night):
+        assert client.submit("nightly", night, key="night").outcome(WAIT_S).committed
+        until(lambda: client.batch("report").answer(WAIT_S).open, 2)
+        progress = client.batch("report").answer(WAIT_S)
+        assert (progress.total, progress.committed) == (4, 1)
+        assert progress.aborted == {"DECLINED": 1}
+        assert client.cancel_batch("report").answer(WAIT_S) == 2
+        until(lambda: client.transactions(TransactionQuery(key="report")).answer(WAIT_S))
+        result = client.lookup(key="report").outcome(WAIT_S).value
+        assert "integration.batch_app" not in sys.modules
+        return result["committed"], result["aborted"]
+
+    for person in "ann", "broke", "slow", "slower":
+        batch_app.note(tmp_path, "people", person)
+    night = {"folder": str(tmp_path), "sleep_s": 86_400}
+    with connect(tmp_path / "data", app=BATCH_APP, in_process=True) as client:
+        assert without_app(use, client, night) == (1, {"DECLINED": 1, "E_CANCELLED": 2})
 
 
 def test_a_forked_client_needs_no_app(client):
