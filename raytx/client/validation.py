@@ -14,6 +14,7 @@ from raytx.app_code.user_code import fresh_context
 from raytx.client.arguments import as_python, check_size
 from raytx.client.follow import Request
 from raytx.definitions.definition import INPUT_BYTES_MAX
+from raytx.deploy.connection.attachment import CANNOT_VALIDATE
 from raytx.errors import (
     DefiniteError,
     ErrorCode,
@@ -82,6 +83,7 @@ class ValidationQueue:
         port: returns the port of the shard whose turn it is. Any shard can validate any input.
         release: takes the requests that may be sent now, in their order.
         refuse: fails the request with this number.
+        is_offered: whether the running deployment validates inputs, which a rollback can change.
     """
 
     def __init__(
@@ -90,11 +92,13 @@ class ValidationQueue:
         port: Callable[[int], ActorPort],
         release: Callable[[list[Request]], None],
         refuse: Callable[[int, RaytxError], None],
+        is_offered: Callable[[], bool],
     ) -> None:
         self._loop = loop
         self._port = port
         self._release = release
         self._refuse = refuse
+        self._is_offered = is_offered
         self._inputs: dict[int, UncheckedInput] = {}
         self._held: dict[int, Request] = {}
         self._waiters: dict[int, asyncio.Event] = {}
@@ -142,6 +146,10 @@ class ValidationQueue:
         return batch[: count_that_fits(batch, lambda one: len(one.raw.data), BUNDLE_BYTES_MAX)]
 
     async def _validate(self, batch: list[UncheckedInput]) -> None:
+        if not self._is_offered():
+            for unchecked in batch:
+                unchecked.answer = ValidatedInput(b"", ErrorCode.UNREACHABLE, CANNOT_VALIDATE)
+            return
         if answer := await self._ask(batch):
             for unchecked, validated in zip(batch, _ANSWERS.decode(answer), strict=True):
                 unchecked.answer = validated
@@ -154,7 +162,7 @@ class ValidationQueue:
 
     async def _find_ready_shard(self) -> None:
         """Ask without inputs, so that a long outage does not count against any of them."""
-        while True:
+        while self._is_offered():
             await asyncio.sleep(RECONNECT_S_MAX)
             self._turn += 1
             if await self._ask([]):

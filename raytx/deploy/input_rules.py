@@ -23,7 +23,7 @@ def input_rules_of(app: App, app_path: str) -> InputRules:
     texts = sorted(_text_of(*default) for flow in app.flows for default in _defaults_of(flow))
     defaults = _digest(repr(texts)) if texts else ""
     allowed = sorted(map(str, rules_of(app).allowed))
-    return InputRules(decimals, defaults, _digests_by_field(app), allowed)
+    return InputRules(decimals, defaults, _digests_by_field(app), allowed, shards_validate=True)
 
 
 def adopt_decimals(record: DeploymentRecord, app: App, app_path: str) -> None:

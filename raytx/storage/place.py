@@ -189,6 +189,8 @@ class InputRules(msgspec.Struct, frozen=True):
     by_field: dict[str, str] = {}
     # The hazards that the app allows, for clients that do not have the app.
     allowed_hazards: list[str] = []
+    # Whether the shards validate inputs for such clients. Those of 0.13.0 do not.
+    shards_validate: bool = False
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):

@@ -60,7 +60,14 @@ from raytx.deploy.record import (
 )
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
-from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, config_error
+from raytx.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+    unreachable_error,
+)
 from raytx.extras import beyond_slim
 from raytx.hazards.rules import HazardRules
 from raytx.patience import stretched
@@ -86,6 +93,11 @@ QUIET_S = 8.0
 REPLACED_S_MAX = 15.0
 # The extra time allowed for the gateway's answer, beyond the timeout for the slowest actor.
 _ANSWER_S = 1.0
+
+CANNOT_VALIDATE = (
+    "nothing was submitted, because the deployment's version of raytx cannot validate inputs for "
+    "a client without the app: pass app= to connect, or upgrade the deployment"
+)
 
 
 class Deployment:
@@ -153,6 +165,22 @@ class Deployment:
             if path and (imported_app(path) or app_of_script(path)):
                 return self._import_app()
         return self._app
+
+    def validates_inputs(self) -> bool:
+        """Whether the shards validate inputs. A lazy client assumes so until it has connected."""
+        rules = self.record.input_rules
+        return not self.run or (rules is not None and rules.shards_validate)
+
+    def app_for_inputs(self) -> App | None:
+        """Return the app with which this program validates its inputs, if it has to do that."""
+        app = self.own_app()
+        is_importable = self.record.app and not needs_named_app(self.record)
+        if app is not None or self.validates_inputs() or not is_importable:
+            return app
+        try:
+            return self._import_app()
+        except DefiniteError as error:
+            raise unreachable_error(f"{CANNOT_VALIDATE} ({error.message})") from error
 
     def app_or_outline(self) -> App:
         """Return an app that has at least the names of the flows and services."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from pydantic import BaseModel, Field, SecretStr, create_model
 
 from integration import batch_app, invoices_app
@@ -29,6 +30,8 @@ from raytx import (
     TransactionQuery,
     connect,
 )
+from raytx.deploy.input_rules import input_rules_of
+from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 APP = "integration.invoices_app:app"
@@ -313,3 +316,51 @@ def test_a_field_that_the_deployed_model_lacks_is_not_dropped(tmp_path):
 
     with connect(tmp_path, app=invoices_app.app, in_process=True) as client:
         without_app(send, client)
+
+
+@pytest.fixture
+def previous_release(monkeypatch):
+    """Start deployments as 0.13.0 does, whose shards validate no inputs."""
+
+    def older_rules(app, app_path):
+        return replace(input_rules_of(app, app_path), shards_validate=False)
+
+    async def unknown_method(_shard, _payload):
+        raise IndefiniteError("E_UNREACHABLE", "no such method")
+
+    monkeypatch.setattr("raytx.deploy.launch.input_rules_of", older_rules)
+    monkeypatch.setattr(Shard, "validate", unknown_method)
+
+
+@pytest.mark.usefixtures("previous_release")
+def test_a_client_imports_the_app_of_a_deployment_that_cannot_validate(tmp_path):
+    def send(client, result):
+        assert client.submit("report", result, key="submitted").outcome(WAIT_S).committed
+        assert client.start("report", result, key="started").answer(WAIT_S)
+
+    result = batch_app.Report(folder="", total=0, committed=0, aborted={}, aborted_keys=[])
+    with connect(tmp_path, app=BATCH_APP, in_process=True) as client:
+        without_app(send, client, result.model_dump())
+
+
+@pytest.mark.usefixtures("previous_release")
+@pytest.mark.parametrize("app", [APP, invoices_app.app], ids=["import fails", "no path"])
+def test_a_client_that_cannot_import_that_app_is_told_the_remedy(tmp_path, app):
+    def send(client):
+        with pytest.raises(IndefiniteError, match="upgrade the deployment"):
+            client.submit("bill", ANN).outcome(WAIT_S)
+        with pytest.raises(IndefiniteError, match="upgrade the deployment"):
+            client.start("bill", ANN, key="k").answer(WAIT_S)
+
+    with connect(tmp_path, app=app, in_process=True) as client:
+        without_app(send, client)
+
+
+@pytest.mark.usefixtures("previous_release")
+def test_a_waiting_submit_fails_once_such_a_deployment_has_started(tmp_path):
+    with connect(tmp_path, start=False, lazy=True) as lazy:
+        order = lazy.submit("bill", ANN, key="k")
+        with connect(tmp_path, app=APP, in_process=True):
+            with pytest.raises(IndefiniteError, match="upgrade the deployment"):
+                order.outcome(WAIT_S)
+            assert lazy.submit("bill", ANN, key="k").outcome(WAIT_S).committed
