@@ -28,6 +28,7 @@ EXEMPT = {
     "client/connecting.py": {"follow_edits"},
     "deploy/connection/attachment.py": {"out_of_reach"},
     "deploy/gateway_client.py": {"describe_silence"},
+    "deploy/processes/ray_head.py": {"_refuse_other"},
     "deploy/remote_control.py": {"request_on_cluster"},
     "deploy/record.py": {"describe_restart", "up", "restart", "deploy", "log_of"},
 }
