@@ -140,16 +140,16 @@ class _FileReader:
     def read(self) -> tuple[FileSummary, dict[str, list[PaymentRow]]]:
         entries = defaultdict[str, list[PaymentRow]](list)
         unknown: dict[str, int] = {}
-        count = 0
+        rows, repeated = self._distinct_rows()
         without_reference = 0
-        for row in self._distinct_rows():
-            count += 1
+        for row in rows:
             found = self._reference_in(row)
             status = self._cell(row, Column.STATUS)
             if found is None:
                 without_reference += 1
             elif plain_name(status) in self._states:
                 entry = self._payment_row(row, found, status)
+                entry = entry._replace(is_repeated=entry.cells in repeated)
                 entries[entry.payment.reference].append(entry)
             else:
                 unknown.setdefault(status, row.line)
@@ -157,13 +157,13 @@ class _FileReader:
         columns = {column: header[at].strip() for column, at in self._positions.items()}
         if unknown:
             raise _unknown_statuses(unknown)
-        if count and not entries:
+        if rows and not entries:
             raise TableError(
                 f"no row has a call.reference in the column {columns[Column.REFERENCE]!r}: name "
                 "the column that has the unhashed reference with --column reference=NAME"
             )
         service, path = self._file
-        return FileSummary(service, str(path), columns, count, without_reference), entries
+        return FileSummary(service, str(path), columns, len(rows), without_reference), entries
 
     def _require(self, column: Column) -> None:
         if column not in self._positions:
@@ -173,15 +173,27 @@ class _FileReader:
                 f"are {', '.join(names[:_NAMES_SHOWN]) or 'missing, as the file is empty'}"
             )
 
-    def _distinct_rows(self) -> Iterator[TableRow]:
-        """A file that was joined from overlapping exports repeats its header and some rows."""
-        seen = {tuple(self._table.header.cells)}
+    def _distinct_rows(self) -> tuple[list[TableRow], set[tuple[str, ...]]]:
+        """Return each row once, and the cells of those that a single export repeats.
+
+        A file that was joined from overlapping exports repeats its header and some rows.
+        """
+        header = tuple(self._table.header.cells)
+        distinct: dict[tuple[str, ...], TableRow] = {}
+        since_header: set[tuple[str, ...]] = set()
+        repeated = set()
         for row in self._table.rows:
             if row.problem:
                 raise TableError(f"line {row.line}: {row.problem}")
-            if tuple(row.cells) not in seen:
-                seen.add(tuple(row.cells))
-                yield row
+            cells = tuple(row.cells)
+            if cells == header:
+                since_header.clear()
+            elif cells in since_header:
+                repeated.add(cells)
+            else:
+                since_header.add(cells)
+                distinct.setdefault(cells, row)
+        return list(distinct.values()), repeated
 
     def _reference_in(self, row: TableRow) -> re.Match[str] | None:
         found = list(_REFERENCE.finditer(self._cell(row, Column.REFERENCE)))

@@ -86,6 +86,8 @@ class PaymentRow(NamedTuple):
     has_type: bool
     header: tuple[str, ...]
     cells: tuple[str, ...]
+    # Whether one export has this row several times, so that it may stand for several payments.
+    is_repeated: bool = False
 
     @property
     def meaning(self) -> PaymentState:
@@ -126,7 +128,8 @@ def combined(found: Iterable[PaymentRow]) -> Payment:
     """Combine the rows of one reference. Files that overlap may have the same row."""
     distinct: dict[tuple[str, ...], PaymentRow] = {}
     for row in found:
-        distinct.setdefault(row.cells, row)
+        if row.is_repeated or row.cells not in distinct:
+            distinct[row.cells] = row
     rows = list(distinct.values())
     first = next((row for row in rows if row.state is PaymentState.PAID or row.refunded), rows[0])
     moves = [row for row in rows if row.state is not PaymentState.UNPAID]
@@ -147,6 +150,8 @@ def _state_of(rows: Sequence[PaymentRow], *, is_outgoing: bool) -> PaymentState:
         return PaymentState.UNCLEAR
     if PaymentState.REFUNDED not in states:
         return PaymentState.PAID
+    if any(row.is_repeated and row.state is PaymentState.PAID for row in rows):
+        return PaymentState.UNCLEAR
     return PaymentState.REFUNDED if is_outgoing or _is_undone(rows) else PaymentState.UNCLEAR
 
 

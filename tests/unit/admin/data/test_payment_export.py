@@ -72,6 +72,16 @@ def test_a_negative_row_of_another_type_is_no_refund(read, kind):
     assert read(text) == {A: "unclear"}
 
 
+@pytest.mark.parametrize("refund", [f"{A},Completed,-30", f"{A}-rollback-0a1b2c3d,Completed,30"])
+def test_one_refund_does_not_undo_two_payments_with_identical_rows(read, refund):
+    header = "Description,Status,Amount\n"
+    payment = f"{A},Completed,30\n"
+    assert read(f"{header}{payment}{refund}\n") == {A: "refunded"}
+    assert read(f"{header}{payment}{payment}") == {A: "paid"}
+    assert read(f"{header}{payment}{payment}{refund}\n") == {A: "unclear"}
+    assert read(f"{header}{payment}{refund}\n", f"{header}{payment}{payment}") == {A: "unclear"}
+
+
 def test_refunds_may_be_in_a_second_file_and_files_may_overlap(read):
     payments = f"Description,Status\n{A}-prepare,succeeded\n{B}-prepare,succeeded\n"
     refunds = f"Description,Status\n{A}-rollback-0a1b2c3d,succeeded\n"
