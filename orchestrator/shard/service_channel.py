@@ -26,6 +26,8 @@ class ServiceChannel(Channel[Command, Reply]):
     """`bundle_of` wraps the commands, and adds the shard's epochs if its last argument is true."""
 
     key = attrgetter("transaction", "step")
+    # After an outage, the oldest orders go ahead, instead of passing each step with the backlog.
+    first_bundle_max = 32
 
     def __init__(
         self,

@@ -33,6 +33,8 @@ CALLS_IN_FLIGHT = 2
 BUNDLE_MAX = 512
 # The size limit of one call or answer. A larger operation or result is sent on its own.
 BUNDLE_BYTES_MAX = 32 * 1024 * 1024
+# After this long without a bundle, the next is limited to the channel's `first_bundle_max`.
+PAUSE_S = 1.0
 GATHER_S_MIN = 0.002
 GATHER_S_MAX = 0.05
 # A deferrable operation is sent with the next urgent operation, or after this delay.
@@ -53,6 +55,8 @@ class Channel[Op, Result](ABC):
 
     # The longest time for which new operations are queued behind a call that is in flight.
     gather_s_max = GATHER_S_MAX
+    # A lower limit on the first bundle after a pause. Each full bundle raises the limit by half.
+    first_bundle_max: int | None = None
     # Returns the key that identifies an operation and its results. A newer operation replaces an
     # older one with the same key. An `attrgetter` is used because it is faster than calling a
     # method for every message.
@@ -132,6 +136,8 @@ class BundlingClient[Op, Result]:
         self._urgent = False
         self._deferral: asyncio.TimerHandle | None = None
         self._gathered: asyncio.TimerHandle | None = None
+        self._bundle_max = BUNDLE_MAX
+        self._taken_s = -inf
         self._broken = False
         self._closed = False
 
@@ -217,9 +223,12 @@ class BundlingClient[Op, Result]:
     def _take(self) -> list[Op]:
         bundle = list(self._unsent.values())
         size = self._channel.size
-        if len(bundle) <= BUNDLE_MAX and count_that_fits(bundle, size, BUNDLE_BYTES_MAX) == len(
-            bundle
-        ):
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._taken_s >= PAUSE_S:
+            self._bundle_max = self._channel.first_bundle_max or BUNDLE_MAX
+        self._taken_s = now_s
+        count = len(bundle)
+        if count <= self._bundle_max and count_that_fits(bundle, size, BUNDLE_BYTES_MAX) == count:
             self._unsent.clear()
             self._urgent = False
             if self._deferral is not None:
@@ -228,7 +237,8 @@ class BundlingClient[Op, Result]:
             return bundle
         # The sort is stable, so operations of the same priority keep their order.
         bundle.sort(key=lambda operation: not self._channel.finishes(operation))
-        bundle = bundle[:BUNDLE_MAX]
+        bundle = bundle[: self._bundle_max]
+        self._bundle_max = min(self._bundle_max * 3 // 2, BUNDLE_MAX)
         bundle = bundle[: count_that_fits(bundle, size, BUNDLE_BYTES_MAX)]
         for operation in bundle:
             del self._unsent[self._channel.key(operation)]

@@ -184,6 +184,21 @@ async def test_two_full_bundles_are_sent_at_once(monkeypatch) -> None:
 
 
 @in_virtual_time
+async def test_bundles_begin_small_after_each_pause() -> None:
+    port = Port()
+    caller = caller_of(port, [], first_bundle_max=4)
+    for _ in range(2):
+        port.calls.clear()
+        backlog = [Op(str(number)) for number in range(25)]
+        caller.send(backlog)
+        await async_until(lambda: sum(map(len, port.calls)), 25)
+        assert [len(call) for call in port.calls if call] == [4, 6, 9, 6]
+        port.responder.put("peer", backlog)
+        await asyncio.sleep(bundling.PAUSE_S)
+    await caller.close()
+
+
+@in_virtual_time
 async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> None:
     port = Port()
     delivered = []
