@@ -132,7 +132,7 @@ def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
     if as_json:
         print_plain(json.dumps(data))
     else:
-        console(_Reserved.stdout).print(text, markup=False)
+        console(_Reserved.stdout).print(text, markup=False, crop=False)
 
 
 def print_note(text: str) -> None:

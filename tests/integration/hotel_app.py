@@ -173,6 +173,7 @@ class Forgetful(Service):
 
     name = "forgetful"
     keys_kept_ms = 1_000
+    call_ms_max = 5_000
 
     async def prepare_room(self, call: Call, stay: Stay) -> None:
         _serve("prepare", stay)

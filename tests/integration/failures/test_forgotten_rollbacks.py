@@ -436,7 +436,8 @@ def test_one_command_releases_the_rollbacks_of_one_service_and_nothing_else(shop
     for command in block_with("--rollbacks-of cards --not-served --dry-run").splitlines():
         shop.run(command)
     until(shop.parked, others)
-    assert provider.calls - before == {"rollback pay": 1, "rollback card": 1}
+    # A released call stops counting as forgotten just before it is sent.
+    until(lambda: provider.calls - before, {"rollback pay": 1, "rollback card": 1})
     assert shop.release() == {}
 
 
