@@ -169,7 +169,8 @@ def test_code_that_differs_from_the_deployed_code_is_no_fault_of_the_message(cli
 
 
 def test_a_delayed_start_can_be_cancelled(client):
-    client.start(flow, Order(), key="one", at=datetime.now(UTC) + timedelta(days=1))
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
+    client.start(flow, Order(), key="one", at=tomorrow).answer(WAIT_S)
     assert client.cancel(key="one").outcome(WAIT_S).code == "E_CANCELLED"
     assert Cards.charges == []
 
