@@ -83,7 +83,7 @@ class ServingDeployment:
             servers=server_pids(),
             gateway=self._gateway.address,
         )
-        self.repair.start()
+        self.repair.start(is_serving=True)
 
     def announce_switch(self, *, is_switching: bool) -> None:
         while is_switching != self.record.is_switching:

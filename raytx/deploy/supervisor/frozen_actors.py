@@ -6,13 +6,14 @@ an actor only while its machine evidently works: the supervisor's looks come on 
 actor's neighbours answer.
 """
 
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Final
 
 from raytx.telemetry.watchdog import LATE_FACTOR
 
 # The actor's own watchdog gets this much longer, because it can name the stuck code.
 MARGIN_S: Final = 1.0
+_UNKNOWN_HOST: Final = ""
 
 
 class FrozenActors[Name: Hashable]:
@@ -24,6 +25,10 @@ class FrozenActors[Name: Hashable]:
         # The host of each actor that has answered. One that has not may still be starting.
         self._hosts: dict[Name, str] = {}
         self._silent_s: dict[Name, float] = {}
+
+    def note_started(self, names: Iterable[Name]) -> None:
+        """These actors are known to run, even if they freeze before their first pulse."""
+        self._hosts |= dict.fromkeys(names, _UNKNOWN_HOST)
 
     def look(
         self, pulses: Mapping[Name, str | None], passed_s: float, slowdown: float
@@ -49,5 +54,5 @@ class FrozenActors[Name: Hashable]:
     def _has_witness(self, name: Name, answered: Mapping[Name, str]) -> bool:
         """For an actor that is alone on its host, Ray's own checks show that the host works."""
         host = self._hosts[name]
-        is_alone = list(self._hosts.values()).count(host) == 1
+        is_alone = host == _UNKNOWN_HOST or list(self._hosts.values()).count(host) == 1
         return bool(answered) if is_alone else host in answered.values()

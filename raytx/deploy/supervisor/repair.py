@@ -54,7 +54,12 @@ class ActorRepair:
         self._pulses: dict[tuple[str, str], Any] = {}
         self._pulsed_s = time.monotonic()
 
-    def start(self) -> None:
+    def start(self, *, is_serving: bool = False) -> None:
+        """`is_serving` says that all actors have started already."""
+        if is_serving:
+            self._take_pulses()
+            self._frozen.note_started(self._pulses)
+        self._pulsed_s = time.monotonic()
         threading.Thread(target=self._run, name="raytx-repair", daemon=True).start()
 
     def watch_standbys(self, launcher: Launcher | None) -> None:

@@ -33,6 +33,12 @@ def test_an_actor_that_has_never_answered_may_be_starting():
     assert frozen_after(100, ["payment"], known={"log": "one"}) == []
 
 
+def test_an_actor_that_has_served_needs_no_first_pulse():
+    actors = FrozenActors(stuck_after_s=10, every_s=1)
+    actors.note_started(HOSTS)
+    assert [actors.look(HOSTS | {"payment": None}, 1, 1) for _ in range(11)][-1] == ["payment"]
+
+
 @pytest.mark.parametrize("between", [HOSTS, {"log": "one"}], ids=["answers", "restarts"])
 def test_an_answer_or_a_restart_begins_the_count_again(between):
     actors = FrozenActors(stuck_after_s=10, every_s=1)
