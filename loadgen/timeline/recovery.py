@@ -64,7 +64,7 @@ class Recoveries:
         """
         commit_s = self._first_s(Answer.COMMITTED, fault, replaced_s)
         serving_s = fault.end_s if commit_s is None else commit_s
-        # A killed actor is away until its successor serves, so the backlog grows until then.
+        # The backlog grows until the successor of a killed actor serves.
         back_s = serving_s if fault.kind is FaultKind.KILL else fault.end_s
         gone_s = self._backlog_gone_s(back_s, serving_s)
         is_silent = commit_s is None and self._first_s(Answer.ABORTED, fault, replaced_s) is None

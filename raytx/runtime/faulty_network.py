@@ -1,6 +1,6 @@
 """Loses the messages of a rehearsed network partition, on the side of the calling actor.
 
-Nobody is told of a loss. A call simply gets no answer, and fails at its usual time limit. Like a
+A loss is not reported. A call simply gets no answer, and fails at its usual time limit. Like a
 stream, a connection has no gaps: once it has lost a message, it loses all later ones in that
 direction, even after the partition has healed. The caller has to notice that, and connect again.
 """
