@@ -36,6 +36,9 @@ from raytx.wire.raw_inputs import RawInput, ValidatedInput
 RAW_BYTES_MAX: Final = 4 * INPUT_BYTES_MAX
 # How often a shard may be lost while it validates one input. That input may be the cause.
 LOSSES_MAX: Final = 4
+# A shard that is silent for this long may be frozen, so the next one is asked too. No third is,
+# because the cause may be a slow validator.
+SECOND_SHARD_S: Final = 1.0
 
 _ANSWERS = msgspec.msgpack.Decoder(list[ValidatedInput])
 
@@ -170,12 +173,21 @@ class ValidationQueue:
 
     async def _ask(self, batch: list[UncheckedInput]) -> bytes | None:
         """Return the answer, which is empty if the shard is starting, or None if it is lost."""
+        payload = msgspec.msgpack.encode([one.raw for one in batch])
+        first = self._port(self._turn)
+        second = self._port(self._turn + 1)
+        calls = [asyncio.ensure_future(_answer_of(first, payload))]
         try:
-            return await self._port(self._turn).call(
-                msgspec.msgpack.encode([one.raw for one in batch])
-            )
-        except IndefiniteError:
-            return None
+            answered, _ = await asyncio.wait(calls, timeout=SECOND_SHARD_S)
+            if not answered and second is not first:
+                calls.append(asyncio.ensure_future(_answer_of(second, payload)))
+            for call in asyncio.as_completed(calls):
+                if answer := await call:
+                    return answer
+            return calls[0].result()
+        finally:
+            for call in calls:
+                call.cancel()
 
     def _release_validated(self) -> None:
         ready: list[Request] = []
@@ -198,6 +210,13 @@ class ValidationQueue:
     def _is_answered(self, number: int) -> bool:
         unchecked = self._inputs.get(number)
         return unchecked is None or unchecked.answer is not None
+
+
+async def _answer_of(port: ActorPort, payload: bytes) -> bytes | None:
+    try:
+        return await port.call(payload)
+    except IndefiniteError:
+        return None
 
 
 def _raise_failure(task: asyncio.Task[None]) -> None:

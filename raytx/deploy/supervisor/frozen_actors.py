@@ -9,6 +9,7 @@ actor's neighbours answer.
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Final
 
+from raytx.deploy.record import START_S_MAX
 from raytx.telemetry.watchdog import LATE_FACTOR
 
 # The actor's own watchdog gets this much longer, because it can name the stuck code.
@@ -22,7 +23,7 @@ class FrozenActors[Name: Hashable]:
     def __init__(self, stuck_after_s: float, every_s: float) -> None:
         self._silent_s_max = stuck_after_s + MARGIN_S
         self._every_s = every_s
-        # The host of each actor that has answered. One that has not may still be starting.
+        # The host of each actor that has answered. Any other also gets the time of a start.
         self._hosts: dict[Name, str] = {}
         self._silent_s: dict[Name, float] = {}
 
@@ -46,13 +47,14 @@ class FrozenActors[Name: Hashable]:
         is_on_time = passed_s < self._every_s * LATE_FACTOR
         before = self._silent_s
         self._silent_s = {}
-        for name in self._hosts.keys() - answered.keys():
+        for name in pulses.keys() - answered.keys():
             counts = is_on_time and self._has_witness(name, answered)
-            self._silent_s[name] = before.get(name, 0) + (passed_s / slowdown if counts else 0)
+            so_far_s = before.get(name, 0 if name in self._hosts else -START_S_MAX)
+            self._silent_s[name] = so_far_s + (passed_s / slowdown if counts else 0)
         return [name for name, silent_s in self._silent_s.items() if silent_s >= self._silent_s_max]
 
     def _has_witness(self, name: Name, answered: Mapping[Name, str]) -> bool:
         """For an actor that is alone on its host, Ray's own checks show that the host works."""
-        host = self._hosts[name]
+        host = self._hosts.get(name, _UNKNOWN_HOST)
         is_alone = host == _UNKNOWN_HOST or list(self._hosts.values()).count(host) == 1
         return bool(answered) if is_alone else host in answered.values()

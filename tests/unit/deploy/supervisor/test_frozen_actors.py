@@ -1,5 +1,6 @@
 import pytest
 
+from raytx.deploy.record import START_S_MAX
 from raytx.deploy.supervisor.frozen_actors import FrozenActors
 
 HOSTS = {"log": "one", "payment": "one", "shard": "two", "mail": "three", "stock": "three"}
@@ -29,8 +30,10 @@ def test_an_overloaded_machine_gives_an_actor_longer():
     assert frozen_after(44, ["payment"], slowdown=4) == ["payment"]
 
 
-def test_an_actor_that_has_never_answered_may_be_starting():
-    assert frozen_after(100, ["payment"], known={"log": "one"}) == []
+def test_an_actor_that_has_never_answered_gets_the_time_of_a_start_as_well():
+    limit_s = 11 + int(START_S_MAX)
+    assert frozen_after(limit_s - 1, ["payment"], known={"log": "one"}) == []
+    assert frozen_after(limit_s, ["payment"], known={"log": "one"}) == ["payment"]
 
 
 def test_an_actor_that_has_served_needs_no_first_pulse():
