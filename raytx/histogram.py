@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict
 
-# Bucket bounds, used for both milliseconds and sizes. A percentile may lie anywhere in its bucket,
-# so the bounds stay close together up to an hour.
+# The bounds of the coarse buckets that monitoring systems get, for both milliseconds and sizes.
 BOUNDS = (
     1,
     2,
@@ -73,23 +73,52 @@ BOUNDS_OF_COMMITS_MS = (
     5_000,
     30_000,
 )
+# The bounds of one power of ten, in thousandths. Each is at most 2.5% above the one before.
+_STEPS = (*range(1_000, 2_000, 25), *range(2_000, 4_000, 50), *range(4_000, 10_000, 100))
+# The bounds from which percentiles are read, from a microsecond to three years. They include every
+# coarse bound, and every whole number up to 100.
+FINE_BOUNDS = (0.0, *(step * 10**power / 10**6 for power in range(14) for step in _STEPS))
 
 
 class Histogram:
-    """Counts values by bucket. Upper bounds are inclusive, and the last bucket is unbounded."""
+    """Counts values in fine buckets, whose upper bounds are inclusive.
 
-    __slots__ = ("bounds", "counts", "sum")
+    `bounds` are those of the coarse buckets, and must be among `FINE_BOUNDS`.
+    """
+
+    __slots__ = ("_by_index", "bounds", "sum")
 
     def __init__(self, bounds: tuple[float, ...] = BOUNDS) -> None:
         self.bounds = bounds
-        self.counts = [0] * (len(bounds) + 1)
         self.sum: float = 0
+        self._by_index: defaultdict[int, int] = defaultdict(int)
+
+    @property
+    def count(self) -> int:
+        return sum(self._by_index.copy().values())
+
+    @property
+    def buckets(self) -> list[tuple[float, int]]:
+        """The upper bound and the count of each fine bucket that has a value, in rising order."""
+        last = len(FINE_BOUNDS) - 1
+        # Copy the counts first, because another thread may observe a value meanwhile.
+        counts = sorted(self._by_index.copy().items())
+        return [(FINE_BOUNDS[min(index, last)], count) for index, count in counts]
+
+    @property
+    def counts(self) -> list[int]:
+        """The count of each coarse bucket. The last one is unbounded."""
+        counts = [0] * (len(self.bounds) + 1)
+        for bound, count in self.buckets:
+            counts[bisect_left(self.bounds, bound)] += count
+        return counts
 
     def observe(self, value: float) -> None:
-        self.counts[bisect_left(self.bounds, value)] += 1
+        self._by_index[bisect_left(FINE_BOUNDS, value)] += 1
         self.sum += value
 
     def add(self, other: Histogram) -> None:
         assert self.bounds == other.bounds
-        self.counts = [a + b for a, b in zip(self.counts, other.counts, strict=True)]
+        for index, count in other._by_index.items():
+            self._by_index[index] += count
         self.sum += other.sum

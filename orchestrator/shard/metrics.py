@@ -124,9 +124,7 @@ _BY_SERVICE = {"attempt_timeout": "timeouts", "service_lost": "service_lost"}
 
 def _transactions(figures: MetricsSnapshot, core: Coordinator) -> None:
     for (flow, code), histogram in core.counts.decided.items():
-        figures.value(
-            "transactions", sum(histogram.counts), saga=flow, outcome=_outcome(code), code=code
-        )
+        figures.value("transactions", histogram.count, saga=flow, outcome=_outcome(code), code=code)
     for name, found in (("decide_ms", core.counts.decided), ("end_ms", core.counts.ended)):
         merged: dict[tuple[str, str], Histogram] = {}
         for (flow, code), histogram in found.items():

@@ -35,6 +35,9 @@ SERIES_AT_ONCE = 32
 # Only every second histogram bucket is exported, because each bucket is a separate series in Ray's
 # agent.
 BUCKET_STEP = 2
+# The shipped alerts compare percentiles with this. Without a bucket of its own, Prometheus would
+# interpolate across it, and raise an alert for latencies of 3 s.
+ALERT_BOUND_MS = 5_000
 Labels = dict[str, str]
 
 
@@ -150,7 +153,7 @@ def _histogram(
         zip([*series["bounds"], "+Inf"], series["counts"], strict=True)
     ):
         below += count
-        if number % BUCKET_STEP == 0 or bound == "+Inf":
+        if number % BUCKET_STEP == 0 or bound in (ALERT_BOUND_MS, "+Inf"):
             yield f"{base}_bucket", {**labels, BUCKET_LABEL: str(bound)}, below, True
     yield f"{base}_sum", labels, series["sum"], True
     yield f"{base}_count", dict(labels), series["count"], True

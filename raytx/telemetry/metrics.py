@@ -1,8 +1,9 @@
 """Collects an actor's metrics as plain data, and computes rates and quantiles from two readings.
 
 A reading is `{"since_ms": ..., "at_ms": ..., "metrics": {name: [series, ...]}}`. A series has its
-labels and either a `value` or, for a histogram, `count`, `sum`, `p50`, `p90`, `p99`, `max` and the
-`counts` per bucket. Totals cover the lifetime of the process.
+labels and either a `value` or, for a histogram, `count`, `sum`, `p50`, `p90`, `p99`, `max`, the
+`counts` of its coarse `bounds`, and its fine `buckets` as pairs of a bound and a count. Totals
+cover the lifetime of the process.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -50,16 +51,16 @@ class MetricsSnapshot:
 
     def histogram(self, name: str, histogram: Histogram, **labels: str) -> None:
         series = self._add(name, labels)
+        counts = histogram.counts
+        buckets = histogram.buckets
         series |= {
-            "count": sum(histogram.counts),
+            "count": sum(counts),
             "sum": round(histogram.sum, 3),
-            "counts": list(histogram.counts),
+            "counts": counts,
             "bounds": list(histogram.bounds),
+            "buckets": buckets,
         }
-        series |= {
-            name: quantile(series["bounds"], series["counts"], share)
-            for name, share in QUANTILES.items()
-        }
+        series |= {name: quantile(buckets, share) for name, share in QUANTILES.items()}
 
     def plain(self) -> dict[str, Any]:
         return {
@@ -142,14 +143,14 @@ class MetricsWindow:
         return sum(rates) if rates else None
 
     def quantile(self, name: str, share: float, **labels: str) -> float | None:
-        found = self._series(name, **labels)
-        rows = [histogram["counts"] for histogram in found] + [
-            [-count for count in histogram["counts"]]
-            for then, now in self._readings.values()
-            for histogram in series(_same_process(then, now), name, **labels)
-        ]
-        counts = [sum(column) for column in zip(*rows, strict=True)]
-        return quantile(found[0]["bounds"], counts, share) if found else None
+        """Return None if nothing was measured. Actors up to 0.13.0 have no fine buckets."""
+        counts = Counter[float]()
+        for then, now in self._readings.values():
+            for sign, reading in ((1, now), (-1, _same_process(then, now))):
+                for histogram in series(reading, name, **labels):
+                    for bound, count in histogram.get("buckets", ()):
+                        counts[bound] += sign * count
+        return quantile(sorted(counts.items()), share)
 
     def mean(self, name: str) -> float | None:
         """Return the mean of a histogram since the actors started."""
@@ -192,20 +193,15 @@ def total(metrics: MetricValues | None, name: str, **labels: str) -> float:
     return sum(values)
 
 
-def quantile(bounds: list[float], counts: list[int], share: float) -> float | None:
-    """Estimate a quantile (`share` 0.99 is p99) by interpolating within its bucket.
-
-    `counts` has one more entry than `bounds`; values in that last bucket count as the last bound.
-    """
-    rank = sum(counts) * share
+def quantile(buckets: Sequence[tuple[float, int]], share: float) -> float | None:
+    """Return the upper bound of the bucket that has a quantile; `share` 0.99 is p99."""
+    rank = sum(count for _, count in buckets) * share
     below = 0
-    lower = 0.0
-    for bound, count in zip(bounds, counts, strict=False):
-        if count and below + count >= rank:
-            return round(lower + (bound - lower) * (rank - below) / count, 3)
-        below = below + count
-        lower = bound
-    return bounds[-1] if rank else None
+    for bound, count in buckets:
+        below += count
+        if count and below >= rank:
+            return bound
+    return None
 
 
 def database_bytes(path: Path) -> int:

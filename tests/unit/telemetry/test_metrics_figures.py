@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
-from raytx.histogram import Histogram
+from raytx.histogram import BOUNDS, BOUNDS_OF_COMMITS_MS, FINE_BOUNDS, Histogram
 from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts
 from raytx.telemetry.export import Exporter, Labels, samples
 from raytx.telemetry.metrics import MetricsSnapshot, MetricsWindow, quantile, series, total
@@ -32,11 +34,32 @@ def test_a_value_is_at_or_below_its_buckets_bound() -> None:
     assert histogram.sum == 24
 
 
-def test_a_quantile_is_as_precise_as_its_buckets() -> None:
-    assert quantile([1, 10], [0, 0, 0], 0.5) is None
-    assert quantile([1, 10], [0, 10, 0], 0.5) == 5.5
-    assert quantile([1, 10], [10, 0, 0], 1.0) == 1
-    assert quantile([1, 10], [0, 0, 3], 0.5) == 10
+def test_a_quantile_is_the_bound_of_its_bucket() -> None:
+    assert quantile([], 0.5) is None
+    assert quantile([(1, 0), (10, 0)], 0.5) is None
+    assert quantile([(1, 5), (10, 5)], 0.5) == 1
+    assert quantile([(1, 5), (10, 5)], 0.51) == 10
+    assert quantile([(1, 10), (10, 0)], 1.0) == 1
+
+
+@pytest.mark.parametrize("value", [0, 0.013, 0.41, 1, 2, 11, 101, 30_001, 3_600_001, 10**10 + 1])
+def test_no_quantile_is_far_from_the_real_value(value: float) -> None:
+    figures = reading(0, 0, took=[value] * 10)
+    (found,) = series(figures, "decide_ms")
+    shown = [found[name] for name in ("p50", "p90", "p99", "max")]
+    for one in (*shown, window(None, figures).quantile("decide_ms", 0.99)):
+        assert value <= one <= value * 1.025
+
+
+def test_the_fine_buckets_divide_the_coarse_ones() -> None:
+    assert {*BOUNDS, *BOUNDS_OF_COMMITS_MS, *range(101)} <= set(FINE_BOUNDS)
+    assert all(low < high <= low * 1.0251 for low, high in pairwise(FINE_BOUNDS[1:]))
+
+
+def test_an_actor_without_fine_buckets_has_no_quantile() -> None:
+    figures = reading(0, 0, took=[30_001])
+    del figures["metrics"]["decide_ms"][0]["buckets"]
+    assert window(None, figures).quantile("decide_ms", 0.5) is None
 
 
 def test_codes_beyond_the_limit_share_one_series() -> None:
