@@ -24,7 +24,7 @@ from raytx.admin.health.advice import incidents
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
-from raytx.admin.timeline.history import finding_of, tracebacks_of, with_live_state
+from raytx.admin.timeline.history import finding_of, tracebacks_of, with_attempts, with_live_state
 from raytx.admin.timeline.wording import for_people, remark_on
 from raytx.admin.transactions.folding import order_of
 from raytx.admin.transactions.waits import awaited, describe_lock, lock_waiters, quoted
@@ -323,7 +323,7 @@ def transaction(site: Site, request: Request) -> Response:
         request,
         "transaction.html",
         known=site.queries.summaries(in_turns) if in_turns else {},
-        found=for_people(with_live_state(found, site.statuses)),
+        found=for_people(with_attempts(with_live_state(found, site.statuses), failed)),
         event_names=list(flow.by_event) if flow else [],
         tracebacks=tracebacks_of(found, logs) if failed else [],
         kind=abort_kind(found.code, found.message),

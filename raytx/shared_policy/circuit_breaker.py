@@ -35,6 +35,8 @@ PROBES = 3
 # intervals of `probe_ms`.
 QUIET_PROBES = 2
 LONG_AGO_MS = -(1 << 62)
+# Failures that are further apart than this belong to different outages, unless the breaker is open.
+OUTAGE_GAP_MS = 120_000
 
 
 class BreakerState(StrEnum):
@@ -66,6 +68,10 @@ class Breaker:
         # When the breaker last opened or closed.
         self.since_ms = 0
         self.last_error = ""
+        # The first and the latest failure since the service last worked. With little traffic, the
+        # breaker opens long after the first one.
+        self.failing_since_ms = 0
+        self._failed_ms = LONG_AGO_MS
         # The start of the current counting window.
         self._window_ms = 0
         # Replies to prepares and performs in the current window.
@@ -103,7 +109,9 @@ class Breaker:
         if self.state is not BreakerState.CLOSED:
             if self.cause is Cause.SILENT or self._good_in_row >= PROBES:
                 self._close(now_ms)
-        elif now_ms - self._window_ms >= WINDOW_MS:
+            return
+        self._failed_ms = LONG_AGO_MS
+        if now_ms - self._window_ms >= WINDOW_MS:
             self._reset(now_ms)
 
     def on_sign_of_life(self, now_ms: int) -> None:
@@ -114,6 +122,8 @@ class Breaker:
         """
         if not self.has_failures:
             return
+        if self._silent:
+            self._failed_ms = LONG_AGO_MS
         self._silent.clear()
         if self.state is not BreakerState.CLOSED and self.cause is Cause.SILENT:
             self._close(now_ms)
@@ -223,6 +233,7 @@ class Breaker:
         open_ms = now_ms - self.since_ms
         self.state = BreakerState.CLOSED
         self.since_ms = now_ms
+        self._failed_ms = LONG_AGO_MS
         self._reset(now_ms)
         self._on_change(
             self, f"the service is answering again; the breaker was open for {open_ms} ms"
@@ -230,6 +241,9 @@ class Breaker:
 
     def _note_failure(self, now_ms: int) -> None:
         """Start a new window if this is the first failure or the current window has ended."""
+        if self.state is BreakerState.CLOSED and now_ms - self._failed_ms > OUTAGE_GAP_MS:
+            self.failing_since_ms = now_ms
+        self._failed_ms = now_ms
         if not self.has_failures or (
             self.state is BreakerState.CLOSED and now_ms - self._window_ms >= WINDOW_MS
         ):

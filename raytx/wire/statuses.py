@@ -19,7 +19,7 @@ SentStatus = dict[str, Any]
 
 
 class BreakerReport(msgspec.Struct, frozen=True):
-    """The state of a circuit breaker. The last three fields are empty while it is closed."""
+    """The state of a circuit breaker. The last four fields are empty while it is closed."""
 
     state: str
     # When it last opened or closed, or 0 if it never did.
@@ -27,6 +27,12 @@ class BreakerReport(msgspec.Struct, frozen=True):
     cause: str = ""
     last_error: str = ""
     retry_after_ms: int = 0
+    # The outage's first failure, or 0 from a release up to 0.13.0.
+    failing_since_ms: int = 0
+
+    @property
+    def down_since_ms(self) -> int:
+        return self.failing_since_ms or self.since_ms
 
 
 class LockWaitReport(msgspec.Struct, frozen=True, kw_only=True):

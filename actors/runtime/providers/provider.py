@@ -71,8 +71,15 @@ class Provider:
         breaker = self._breaker
         if breaker.state is BreakerState.CLOSED:
             return {}
-        since_ms = time.time_ns() // 1_000_000 - (self._now_ms() - breaker.since_ms)
-        return {self._service: BreakerReport("open", since_ms, breaker.cause, self.problem)}
+        to_wall_ms = time.time_ns() // 1_000_000 - self._now_ms()
+        report = BreakerReport(
+            "open",
+            breaker.since_ms + to_wall_ms,
+            breaker.cause,
+            self.problem,
+            failing_since_ms=breaker.failing_since_ms + to_wall_ms,
+        )
+        return {self._service: report}
 
     def is_down(self) -> bool:
         """Whether the probes keep failing, so that there is no point in waiting for them."""

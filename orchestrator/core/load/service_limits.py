@@ -300,7 +300,12 @@ class ServiceLimits:
         if breaker.state is BreakerState.CLOSED:
             return BreakerReport(breaker.state, breaker.since_ms)
         return BreakerReport(
-            breaker.state, breaker.since_ms, breaker.cause, breaker.last_error, self.retry_after_ms
+            breaker.state,
+            breaker.since_ms,
+            breaker.cause,
+            breaker.last_error,
+            self.retry_after_ms,
+            breaker.failing_since_ms,
         )
 
 

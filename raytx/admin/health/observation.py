@@ -235,7 +235,7 @@ def breakers_of(statuses: Sequence[ActorStatus]) -> dict[str, BreakerReport]:
 
 
 def _badness(report: BreakerReport) -> tuple[int, int]:
-    return ("closed", "half_open", "open").index(report.state), -report.since_ms
+    return ("closed", "half_open", "open").index(report.state), -report.down_since_ms
 
 
 def refused_without(definitions: Definitions | None, pins: Iterable[Pin]) -> dict[str, list[str]]:

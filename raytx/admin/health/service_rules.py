@@ -23,7 +23,7 @@ from raytx.retry import GIVE_SDK_TIMEOUT, THREAD_POOL, USE_PLAIN_HANDLERS
 from raytx.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.telemetry.metrics import total
 from raytx.values.shell_words import shell_word
-from raytx.wire.statuses import BreakerReport
+from raytx.wire.statuses import ActorStatus, BreakerReport
 from raytx.wire.step_names import OWN_SERVICE
 from raytx.wire.timed_faults import FaultKind
 
@@ -50,17 +50,27 @@ def simulated_faults(observed: Observed) -> Iterator[Advice]:
 
 def timed_faults(observed: Observed) -> Iterator[Advice]:
     # Every actor reports every fault, so that a frozen actor's fault is named too.
-    reports = {one.fault.id: one for actor in observed.actors for one in actor.timed_faults}
-    for report in reports.values():
-        fault = report.fault
+    reports = {
+        one.fault.id: (one.fault, one.left_ms - _age_ms(actor, observed.now_ms))
+        for actor in observed.actors
+        for one in actor.timed_faults
+    }
+    for fault, left_ms in reports.values():
         if fault.kind is FaultKind.KILL:
             continue
         name = fault.actor.removeprefix("service-")
         what = _FAULT_TEXTS.get(fault.kind) or f"simulates faults: {_settings_text(fault.values)}"
-        advice = f"this rehearsed fault ends by itself in {format_duration(report.left_ms)}"
-        if fault.kind.loses_messages:
+        advice = f"this rehearsed fault ends by itself in {format_duration(left_ms)}"
+        if left_ms <= 0:
+            advice = "this rehearsed fault has just ended"
+        elif fault.kind.loses_messages:
             advice += f"; client.heal({name!r}) ends it now"
         yield warning(f"{name} {what}", advice)
+
+
+def _age_ms(actor: ActorStatus, now_ms: int) -> int:
+    """A status is some seconds old if its reader has waited for another, silent actor."""
+    return max(now_ms - int(actor.figures["at_ms"]), 0) if actor.figures else 0
 
 
 def _settings_text(values: Mapping[str, float]) -> str:
@@ -78,7 +88,7 @@ def breakers(observed: Observed) -> Iterator[Advice]:
         if service in observed.paused_services:
             yield _not_tried(service, reports[0])
             continue
-        since_ms = min(report.since_ms for report in reports)
+        since_ms = min(report.down_since_ms for report in reports)
         since_s = max((observed.now_ms - since_ms) // 1_000, 0)
         effect = "steps that need it wait, including after-commit steps"
         if flows := ", ".join(observed.refused_without.get(service, ())):
@@ -130,7 +140,8 @@ def rate_limits(observed: Observed) -> Iterator[Advice]:
         if report.waited_ms + report.paused_ms < PERMIT_WAIT_MS_MAX:
             continue
         rate = report.calls_per_s
-        paused_s = -(-report.paused_ms // 1_000)
+        paused_ms = max(report.paused_ms - _age_ms(actor, observed.now_ms), 0)
+        paused_s = -(-paused_ms // 1_000)
         what = f"{actor.role} has {plural(report.waiting, 'call')} waiting for a rate limit"
         what += f" of {rate:g} per second" if rate else ""
         what += f"; its provider has asked for a pause of another {paused_s} s" if paused_s else ""
