@@ -88,6 +88,8 @@ def test_late_transactions_are_counted(tmp_path: Path) -> None:
     backlog = backlog_at(tmp_path / "log.sqlite")
     parked = {("mail", "E_SERVICE_ERROR"): 1, ("printer", "JAMMED"): 1}
     messages = dict.fromkeys(parked, "no")
+    steps = {(step.service, step.code, "no"): step for step in HISTORY[-2:]}
+    examples = {"parked_examples": steps, "oldest_undecided": UNDECIDED}
     assert backlog(NOW + 1_000) == Backlog(
         open=4,
         overdue=0,
@@ -95,6 +97,7 @@ def test_late_transactions_are_counted(tmp_path: Path) -> None:
         oldest_unfinished_ms=0,
         parked=parked,
         parked_messages=messages,
+        **examples,
     )
     assert backlog(DEADLINE_MS + OVERDUE_MS) == Backlog(
         open=4,
@@ -103,6 +106,7 @@ def test_late_transactions_are_counted(tmp_path: Path) -> None:
         oldest_unfinished_ms=0,
         parked=parked,
         parked_messages=messages,
+        **examples,
     )
     assert backlog(DEADLINE_MS + OVERDUE_MS + 1) == Backlog(
         open=4,
@@ -111,6 +115,7 @@ def test_late_transactions_are_counted(tmp_path: Path) -> None:
         oldest_unfinished_ms=0,
         parked=parked,
         parked_messages=messages,
+        **examples,
     )
     one = backlog(NOW + 100 + UNFINISHED_MS + 1)
     # The parked transaction is counted only as parked.
