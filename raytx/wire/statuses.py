@@ -16,6 +16,9 @@ from raytx.wire.messages import Wire
 from raytx.wire.timed_faults import FaultReport
 
 SentStatus = dict[str, Any]
+# The most steps that a shard lists as failing, and as blocked for one reason.
+FAILING_LISTED_MAX = 256
+BLOCKED_LISTED_MAX = 200
 
 
 class BreakerReport(msgspec.Struct, frozen=True):
@@ -64,6 +67,22 @@ class FailingStep(msgspec.Struct, frozen=True):
     message: str
     is_decided: bool = True
     is_locking: bool = False
+
+
+class BlockedStep(Wire, frozen=True, order=True):
+    transaction: str
+    step: str
+    attempts: int
+    message: str
+
+
+class BlockedWork(msgspec.Struct, frozen=True):
+    """The transactions that wait for one service with one code, which is empty without an error."""
+
+    service: str
+    code: str
+    transactions: int
+    oldest: list[BlockedStep]
 
 
 class RecentDecision(Wire, frozen=True, order=True):
@@ -221,6 +240,7 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     # By error code.
     refusals: dict[str, RefusedSubmits] = {}
     failing: list[FailingStep] = []
+    blocked: list[BlockedWork] = []
     # The rule that has paused or parked a transaction, by transaction.
     stopped_by: dict[str, str] = {}
     # The flows that wait for each service with `commits_last`.

@@ -158,7 +158,9 @@ def test_an_open_breaker_is_reported_on_the_wall_clock_and_blamed_for_aborts() -
         bench.reply(late, Status.WORKING)
     probe_ms = bench.core.service_limits.retry_after_ms
     bench.core.clock_step_ms = 7
-    expected = BreakerReport("open", bench.now_ms + 7, "silent", "no answer", probe_ms)
+    opened_ms = bench.now_ms + 7
+    first_timeout_ms = 2_000 + 7
+    expected = BreakerReport("open", opened_ms, "silent", "no answer", probe_ms, first_timeout_ms)
     assert bench.core.breakers["B"] == expected
     assert commands(bench.reply(late, Status.YES)) == []
     (abort,) = (one for one in bench.tick(20_000).records if one.transaction == late.transaction)
