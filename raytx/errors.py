@@ -453,7 +453,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "an operator has paused the flow or one of its services, so this submit started nothing",
         "retry with the same key once it is resumed; `raytx status` shows who paused it",
         aborted_remedy=f"wait until it is resumed, {_NEW_KEY}",
-        parked_remedy="run `raytx resume`; the step is retried automatically",
+        parked_remedy="lift the pause with the command that `raytx status` prints; the step is "
+        "retried automatically",
     ),
     ErrorCode.SALES_HELD: CatalogueEntry(
         "a failover or restore has lost commits, and raytx cannot yet tell new orders from lost "

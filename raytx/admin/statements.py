@@ -15,7 +15,7 @@ from raytx.admin.transactions.unanswered_calls import (
     waiting_rollbacks,
 )
 from raytx.errors import ErrorCode
-from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.queries import PARKED_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.shared_policy.provider_keys import LOOKED_UP_CODES, current_attempt
 from raytx.wire.messages import ActKind
@@ -84,6 +84,18 @@ def with_stopped_rollbacks(log: LogReader, service: str, query: TransactionQuery
     for stored in _loaded(log, matches):
         if _rollbacks_at(service, stored, acts=()):
             yield stored.begun.transaction
+
+
+def rollback_attempts(log: LogReader, service: str) -> list[int]:
+    """Return the values of `--attempt` that a service's stopped rollbacks need, in rising order."""
+    attempts = set[int]()
+    for stored in _loaded(log, log.with_forgotten_keys(service)[:PARKED_MAX]):
+        if calls := _rollbacks_at(service, stored, acts=()):
+            transaction = stored.begun.transaction
+            records = log.history(transaction) if log.all_acts(transaction) else []
+            history = [one.record for one in records]
+            attempts.update(_attempt_of_rollback(history, call.step) for call in calls)
+    return sorted(attempts)
 
 
 def _loaded(log: LogReader, transactions: Sequence[str]) -> Iterator[StoredTransaction]:

@@ -8,7 +8,6 @@ import ctypes
 import io
 import json
 import os
-import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -26,20 +25,19 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 from rich.text import Text
 
+from raytx.admin.advised_commands import with_data
 from raytx.admin.number_text import plural
 from raytx.errors import DefiniteError, RaytxError
 from raytx.extras import beyond_slim
 from raytx.rpc.transport import service_of_worker
 from raytx.storage.place import DeploymentRecord
 from raytx.values.redaction import redact
-from raytx.values.shell_words import shell_word
 from raytx.wire.statuses import ActorStatus
 
 EXIT_BAD = 1
 EXIT_WRONG_USE = 2
 EXIT_UNREACHABLE = 3
 # Matches a command in a message, unless the command already has --data or does not need it.
-_COMMAND = re.compile(r"`(raytx (?!test\b)[a-z]+(?:(?! --data)[^`])*)`")
 # Output to a pipe is wrapped only at this width, which exceeds that of any terminal.
 PIPE_WIDTH = 200
 # Narrow tables show only this many characters of an id. They encode the time and partition, which
@@ -58,6 +56,8 @@ STATE_STYLES = {
     "aborted": "red",
     "serving": "green",
     "recovering": "yellow",
+    "faulty": "yellow",
+    "failing": "bold red",
     "refused": "bold red",
     "unreachable": "bold red",
     "rejected": "red",
@@ -151,10 +151,7 @@ class Typed:
 
 def complete_commands(text: str) -> str:
     """Add the user's `--data` to the commands in a message, so they can be copied and run."""
-    if Typed.data is None:
-        return text
-    option = f" --data {shell_word(Typed.data)}"
-    return _COMMAND.sub(lambda found: f"`{found[1]}{option}`", text)
+    return text if Typed.data is None else with_data(text, Typed.data)
 
 
 @contextmanager

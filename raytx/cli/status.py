@@ -9,7 +9,6 @@ from typing import Annotated, Any
 import msgspec
 import typer
 from rich.console import Group, RenderableType
-from rich.table import Table
 from rich.text import Text
 
 from raytx.admin.deployed import open_log
@@ -18,6 +17,7 @@ from raytx.admin.health.diagnosis import advise, apply_rules, is_healthy
 from raytx.admin.health.locked_rows import locked_rows
 from raytx.admin.health.observation import Observed, observe
 from raytx.admin.health.schedules import schedule_reports
+from raytx.admin.health.service_trouble import blocked_counts
 from raytx.admin.number_text import number, plural
 from raytx.admin.transactions.waits import (
     awaited_deciders,
@@ -47,6 +47,7 @@ from raytx.values.redaction import redact
 from raytx.wire.statuses import SentStatus, read_statuses
 
 _STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
+_INDENT = " " * 6
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
 GRAFANA = "grafana.json"
 ALERTS = "alerts.yaml"
@@ -116,7 +117,7 @@ def _state_json(
         "healthy": is_healthy(observed, advice),
         "open": None if observed.unreadable else observed.backlog.open,
         "waiting": [waiting._asdict() for waiting in observed.backlog.waiting],
-        "paused": _pauses_json(place) if observed.paused else [],
+        "paused": _pauses_json(place) if observed.pauses else [],
         "pinned": _pins_json(observed),
         "losses": [loss._asdict() for loss in observed.losses],
         "advice": [item.to_json() for item in advice],
@@ -194,17 +195,21 @@ def _link_advice(link: str, *, in_process: bool) -> Advice:
 def advice_text(advice: Sequence[Advice]) -> RenderableType:
     if not advice:
         return Text("no problems found", "green")
-    table = Table(box=None, pad_edge=False, show_header=False)
     found = incidents(advice)
+    lines = []
     for incident in found:
-        severity = Text(incident.severity, _STYLES[incident.severity])
-        what = "\n- ".join([incident.headline, *incident.counts])
-        table.add_row(severity, Text(what), Text(complete_commands(incident.remedy)))
-    if not any(incident.details for incident in found):
-        return table
-    return Group(
-        table, Text(complete_commands("`raytx status --json` has the full messages"), "dim")
-    )
+        severity = f"{incident.severity:{len(_INDENT)}}", _STYLES[incident.severity]
+        lines.append(Text.assemble(severity, incident.headline))
+        lines += [Text(f"{_INDENT}- {count}") for count in incident.counts]
+        lines.append(_with_commands(f"{_INDENT}{incident.remedy}"))
+    if any(incident.details for incident in found):
+        lines.append(_with_commands("`raytx status --json` has the full messages", "dim"))
+    return Group(*lines)
+
+
+def _with_commands(text: str, style: str = "") -> Text:
+    """Leave the wrapping to the terminal, because a command with a line break cannot be copied."""
+    return Text(complete_commands(text), style, no_wrap=True, overflow="ignore")
 
 
 def backlog_lines(observed: Observed) -> Iterator[str]:
@@ -216,6 +221,8 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
             f"{waiting.transactions} waiting at {waiting.service}, step {waiting.step}; the oldest "
             f"since {iso(waiting.since_ms)}: {waiting.reason}"
         )
+    for service, count in sorted(blocked_counts(observed.actors).items()):
+        yield f"{plural(count, 'transaction')} waiting for {service}"
     for (flow, version), count in sorted(backlog.sleepers.items()):
         yield f"{plural(count, 'sleeping flow')} of {flow} version {version}"
     yield from database_lines(observed.actors)
@@ -227,7 +234,14 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
 
 def _without_keys(actor: SentStatus) -> SentStatus:
     """Remove the lock waits, whose keys are not redacted yet, and the data for other reports."""
-    left_out = ("lock_waits", "carried_locks", "recent_decisions", "awaited_deciders", "overdue")
+    left_out = (
+        "lock_waits",
+        "carried_locks",
+        "recent_decisions",
+        "awaited_deciders",
+        "overdue",
+        "blocked",
+    )
     return {name: value for name, value in actor.items() if name not in left_out}
 
 

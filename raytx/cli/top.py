@@ -20,6 +20,7 @@ from rich.text import Text
 from raytx.admin.deployed import open_log
 from raytx.admin.health.bottleneck import find_bottleneck
 from raytx.admin.health.observation import breakers_of, describe_pause
+from raytx.admin.health.service_trouble import blocked_counts, troubles_of
 from raytx.admin.number_text import UNKNOWN, format_duration, number, size
 from raytx.admin.transactions.waits import describe_awaited, lock_waiters
 from raytx.cli import output
@@ -181,6 +182,8 @@ def frame(
     window = MetricsWindow.between(before, after)
     shards = window.shards
     breakers = breakers_of(after)
+    troubles = troubles_of(after)
+    blocked = blocked_counts(after)
     flows = shards.by("saga", sorted(shards.totals("transactions", "saga")))
     limit = find_bottleneck(before, after)
     return {
@@ -194,6 +197,8 @@ def frame(
             _service(status, window)
             | {
                 "breaker": msgspec.to_builtins(breakers.get(status.role)),
+                "trouble": troubles[status.role]._asdict() if status.role in troubles else None,
+                "blocked": blocked[status.role],
                 "workers": _workers(status.role, after, window),
             }
             for status in after
@@ -327,6 +332,7 @@ def view(found: Mapping[str, Any], heading: str, remarks: list[str], width: int)
         Text(heading, "bold"),
         Text(f"{at}{over}"),
         *(Text(remark, "bold yellow") for remark in remarks),
+        *_trouble_lines(found),
         *(Group("", section) for section in sections if section is not None),
     )
 
@@ -352,10 +358,26 @@ def _totals_text(totals: Mapping[str, Any]) -> RenderableType:
 
 def _service_rows(found: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     for service in found["services"]:
-        yield service | _latency(service)
+        yield service | _latency(service) | _trouble(service)
         for index, worker in enumerate(service["workers"]):
             own = {"service": f"  worker {index}", "answers_per_s": worker["steps_per_s"]}
             yield dict.fromkeys(_SERVICE_COLUMNS.values()) | worker | own
+
+
+def _trouble(service: Mapping[str, Any]) -> dict[str, Any]:
+    """A service is not fine just because its process serves, or because nothing is sent to it."""
+    shown = {}
+    if service["trouble"] and service["state"] == "serving":
+        shown["state"] = service["trouble"]["state"]
+    if service["blocked"]:
+        shown["waiting"] = max(service["waiting"], service["blocked"])
+    return shown
+
+
+def _trouble_lines(found: Mapping[str, Any]) -> Iterator[Text]:
+    for service in found["services"]:
+        if trouble := service["trouble"]:
+            yield Text(f"service {service['service']}: {trouble['reason']}", "yellow")
 
 
 def _latency(service: Mapping[str, Any]) -> dict[str, Any]:
@@ -403,6 +425,7 @@ def _breaker_text(breaker: Mapping[str, Any] | None) -> Text:
         return Text(UNKNOWN)
     text = breaker["state"].replace("_", " ")
     if breaker["state"] != "closed":
-        for_ms = max(time.time_ns() // 1_000_000 - breaker["since_ms"], 0)
+        since_ms = breaker["failing_since_ms"] or breaker["since_ms"]
+        for_ms = max(time.time_ns() // 1_000_000 - since_ms, 0)
         text += f" {format_duration(for_ms)}, {redact(breaker['last_error'] or breaker['cause'])}"
     return Text(text, _BREAKER_STYLES.get(breaker["state"], ""))

@@ -94,12 +94,19 @@ class RecentMetrics:
     def _window(self) -> MetricsWindow:
         newest = self._samples[-1]
         first_ms = newest.at_ms - WINDOW_MS
-        first = next(sample for sample in self._samples if sample.at_ms >= first_ms)
+        # Samples that wait for a frozen actor may be further apart than the window is long.
+        earlier = list(self._samples)[:-1] or [newest]
+        first = next((sample for sample in earlier if sample.at_ms >= first_ms), earlier[-1])
         return MetricsWindow.between(first.statuses, newest.statuses)
 
 
-def plots(points: Sequence[Point], now_ms: int) -> list[Plot]:
-    """Draw the last ten minutes, or the time since the first point if that is shorter."""
+def plots(points: Sequence[Point], now_ms: int, *, is_current: bool = True) -> list[Plot]:
+    """Draw the last ten minutes, or the time since the first point if that is shorter.
+
+    Unless the figures are current, each line ends in a gap, and so has no present value.
+    """
+    if points and not is_current:
+        points = [*points, Point(now_ms, dict.fromkeys(points[-1].values))]
     sampled_ms = now_ms - points[0].at_ms if points else 0
     minutes = max(-(-sampled_ms // _MINUTE_MS), 1)
     begin_ms = now_ms - min(minutes * _MINUTE_MS, KEPT_MS)
@@ -108,6 +115,12 @@ def plots(points: Sequence[Point], now_ms: int) -> list[Plot]:
         series = [Series(name, kind, _line(points, name)) for name, kind in lines.items()]
         drawn.append(plot(title, unit, series, begin_ms=begin_ms, end_ms=now_ms))
     return drawn
+
+
+def last_figures_ms(points: Sequence[Point]) -> int:
+    """Return when the shards last reported their figures, or 0."""
+    known = (point.at_ms for point in reversed(points) if point.values["open"] is not None)
+    return next(known, 0)
 
 
 def _values(window: MetricsWindow) -> dict[str, float | None]:

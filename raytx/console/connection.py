@@ -68,9 +68,10 @@ class ConsoleConnection:
         self._sampler.join(SAMPLE_S)
 
     def latest(self) -> ChartSample | None:
+        """Return the newest sample, unless it is stale or its deployment has gone."""
         newest = self.metrics.latest()
         is_recent = newest is not None and _now_ms() - newest.at_ms < SAMPLE_AGE_MS_MAX
-        return newest if is_recent else None
+        return newest if is_recent and self.status.state is ConnectionState.ATTACHED else None
 
     def window(self) -> MetricsWindow:
         return self.metrics.window() if self.latest() else MetricsWindow({})

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterator
+from typing import Any, Final, NamedTuple
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.message_details import Raised, exception_in
 from raytx.admin.transactions.folding import order_of
-from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.older_aborts import AbortCodes
+from raytx.orchestrator.transaction_log.queries import (
+    LIMIT_MAX,
+    TransactionQuery,
+    TransactionSummary,
+)
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.undone_work import is_failure
 from raytx.values.redaction import as_written, redact
 from raytx.wire.records import Parked
 
-# The number of transactions that each search reads.
+# The number of transactions that each search reads first. `older_aborts` finds any others.
 READ_MAX: Final = 200
 # An abort is recent if it happened at most this long before the newest failure.
 RECENT_MS: Final = 24 * 3_600_000
@@ -41,45 +46,58 @@ class Failure(NamedTuple):
     key: str
     step: str
     message: str
+    began_ms: int
 
 
 class FailureGroup(NamedTuple):
     cause: Cause
     newest: Failure
     transactions: int
-    # Whether older transactions, which were not read, may have the same cause. If so, the count is
-    # only a lower bound, which the overview marks with a "+".
+    # Whether the count is only a lower bound, which the overview marks with a "+".
     may_have_more: bool
+    # If the aborts were too many to read, the later start of the period for which they are counted.
+    since_ms: int = 0
 
 
-def failure_groups(log: LogReader) -> list[FailureGroup]:
-    """Return redacted groups: bugs, then parked work, outages and business, each newest first."""
+class RecentFailures(NamedTuple):
+    """Redacted groups: bugs, then parked work, outages and business, each newest first.
+
+    They count all parked work, and the aborts since `since_ms`.
+    """
+
+    groups: list[FailureGroup]
+    since_ms: int = 0
+
+
+def recent_failures(log: LogReader) -> RecentFailures:
     # Each of raytx's own codes has a search to itself, in which no refusals compete.
-    codes = filter(is_failure, log.names("code"))
-    by_code = {code: log.find(TransactionQuery(code=code, limit=READ_MAX)) for code in codes}
-    others = [
-        log.find(TransactionQuery(state="aborted", limit=READ_MAX)),
-        log.find(TransactionQuery(state="aborting", limit=READ_MAX)),
-        log.find(TransactionQuery(parked=True, limit=READ_MAX)),
-    ]
-    found = {txn.transaction: txn for page in (*by_code.values(), *others) for txn in page}
-    # An abort that has lost its key was redriven.
-    current = set(log.bound_to([txn.key for txn in found.values()]).values())
-    failures = _by_order(log, [txn for txn in found.values() if txn.transaction in current])
-    since_ms = max((failure.at_ms for _, failure in failures), default=0) - RECENT_MS
+    codes = list(filter(is_failure, log.names("code")))
+    pages = {AbortCodes(code): _newest(log, code=code) for code in codes}
+    refusals = AbortCodes(other_than=tuple(codes))
+    pages[refusals] = _newest(log, state="aborted")
+    aborting = log.find(TransactionQuery(state="aborting", limit=LIMIT_MAX))
+    parked = _newest(log, parked=True)
+    first = [txn for page in (*pages.values(), aborting, parked) for txn in page]
+    since_ms = max((one.at_ms for txn in first for _, one in _failures_of(txn)), default=0)
+    since_ms -= RECENT_MS
+    older = {
+        selected: log.older_aborts(selected, page[-1].transaction, since_ms)
+        for selected, page in pages.items()
+        if len(page) == READ_MAX
+    }
+    cuts_ms = {selected.only: one.cut_ms for selected, one in older.items()}
+    found = [txn for one in older.values() for txn in one.found] + first
     by_cause: defaultdict[Cause, dict[str, Failure]] = defaultdict(dict)
-    for cause, failure in failures:
+    for cause, failure in _by_order(log, _without_redriven(log, found)):
         if cause.is_parked or failure.at_ms >= since_ms:
             by_cause[cause][failure.transaction] = failure
     groups = []
     for cause, members in by_cause.items():
-        newest = max(members.values())
-        newest = newest._replace(key=as_written(newest.key), message=redact(newest.message))
-        pages = [by_code[cause.code]] if cause.code in by_code else others
-        is_cut = any(len(page) == READ_MAX for page in pages)
-        shown = cause._replace(place=redact(cause.place))
-        groups.append(FailureGroup(shown, newest, len(members), is_cut))
-    return sorted(groups, key=_urgency)
+        cut_ms = cuts_ms.get(cause.code if cause.code in codes else "", 0)
+        if cause.is_parked:
+            cut_ms = parked[-1].began_ms if len(parked) == READ_MAX else 0
+        groups.append(_group(cause, members.values(), cut_ms))
+    return RecentFailures(sorted(groups, key=_urgency), since_ms)
 
 
 def fresh_bugs(groups: list[FailureGroup], now_ms: int) -> int:
@@ -91,6 +109,27 @@ def fresh_bugs(groups: list[FailureGroup], now_ms: int) -> int:
 def raised_in(code: str, message: str) -> Raised:
     """Return the exception that a failure's message describes; empty if there is none."""
     return exception_in(message) if is_failure(code) else Raised()
+
+
+def _newest(log: LogReader, **filters: Any) -> list[TransactionSummary]:
+    return log.find(TransactionQuery(**filters, limit=READ_MAX))
+
+
+def _without_redriven(log: LogReader, found: list[TransactionSummary]) -> list[TransactionSummary]:
+    """An abort that has lost its key was redriven. Of two summaries, the later one counts."""
+    unique = {txn.transaction: txn for txn in found}.values()
+    current = set(log.bound_to([txn.key for txn in unique]).values())
+    return [txn for txn in unique if txn.transaction in current]
+
+
+def _group(cause: Cause, members: Collection[Failure], cut_ms: int) -> FailureGroup:
+    newest = max(members)
+    newest = newest._replace(key=as_written(newest.key), message=redact(newest.message))
+    shown = cause._replace(place=redact(cause.place))
+    count = sum(one.began_ms > cut_ms for one in members)
+    if cause.is_parked or not count:
+        return FailureGroup(shown, newest, len(members), may_have_more=bool(cut_ms))
+    return FailureGroup(shown, newest, count, may_have_more=False, since_ms=cut_ms)
 
 
 def _by_order(log: LogReader, listed: list[TransactionSummary]) -> list[tuple[Cause, Failure]]:
@@ -122,7 +161,7 @@ def _failures_of(txn: TransactionSummary) -> Iterator[tuple[Cause, Failure]]:
             message = raised.text or reason.message
             yield (
                 Cause(kind, is_parked, txn.flow, code, reason.service, raised.type, raised.place),
-                Failure(at_ms, txn.transaction, key, reason.step, message),
+                Failure(at_ms, txn.transaction, key, reason.step, message, txn.began_ms),
             )
 
 

@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from jinja2 import Environment
-from markupsafe import Markup, escape
 from msgspec.structs import asdict
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -20,22 +19,24 @@ from raytx.admin import number_text
 from raytx.admin.deployed import open_log
 from raytx.admin.health import diagnosis, observation
 from raytx.admin.health.abort_kinds import abort_kind
-from raytx.admin.health.advice import incidents
+from raytx.admin.health.advice import Incident, incidents
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.schedules import schedule_reports
+from raytx.admin.health.service_trouble import blocked_counts, troubles_of
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
 from raytx.admin.timeline.history import finding_of, tracebacks_of, with_attempts, with_live_state
 from raytx.admin.timeline.wording import for_people, remark_on
 from raytx.admin.transactions.folding import order_of
 from raytx.admin.transactions.waits import awaited, describe_lock, lock_waiters, quoted
-from raytx.console.charts import picture, plots
+from raytx.console.charts import last_figures_ms, picture, plots
+from raytx.console.commands import Button, aborted_remedy, buttons_for, code_marked, parked_remedy
 from raytx.console.connection import (
     SAMPLE_AGE_MS_MAX,
     ConnectionState,
     ConnectionStatus,
     ConsoleConnection,
 )
-from raytx.console.failures import fresh_bugs, raised_in
+from raytx.console.failures import RecentFailures, fresh_bugs, raised_in
 from raytx.console.queries import (
     BULK_ACTIONS,
     LIMIT_MAX,
@@ -45,17 +46,10 @@ from raytx.console.queries import (
     filters_of,
 )
 from raytx.console.security import NAME_DEFAULT, Access, checked_name
+from raytx.console.waiting import Waits, waits_of
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.record import RunMode
-from raytx.errors import (
-    DefiniteError,
-    ErrorCode,
-    IndefiniteError,
-    RaytxError,
-    aborted_remedy_of,
-    invalid_input,
-    parked_remedy_of,
-)
+from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, invalid_input
 from raytx.limits import has_control_characters, is_encodable
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
@@ -87,13 +81,14 @@ _PAGES = {
     "in_doubt": "/services",
     "lock_waits": "/waiting",
     "aborting": "/transactions?state=aborted",
+    "nearly_all_abort": "/transactions?state=aborted",
     "refusals": "/shards",
     "full_disk": "/shards",
     "parked": "/parked",
     "overdue": "/transactions?state=preparing&sleeping=no",
-    "failing": "/transactions?state=open&sleeping=no",
+    "failing": "/waiting",
     "unfinished": "/transactions?state=open&sleeping=no",
-    "paused": "/acts",
+    "paused": "/services",
     "pinned": "/services",
 }
 # These rules still apply while the deployment is down. The other rules do not, because a stopped
@@ -108,6 +103,11 @@ _TITLE_WARNINGS = {
     ConnectionState.DOWN: "Down · ",
     ConnectionState.STARTING: "Starting · ",
     ConnectionState.LOST: "Unreachable · ",
+}
+# The overview's headline while the figures of a deployment are missing.
+_ABSENCES = {
+    ConnectionState.DOWN: "The deployment is down",
+    ConnectionState.LOST: "The deployment cannot be reached",
 }
 _SILENT = ConnectionStatus(ConnectionState.LOST, since_ms=0, reason="it does not answer")
 
@@ -205,12 +205,14 @@ def overview(site: Site, request: Request) -> Response:
     since_start = MetricsWindow.between([], statuses)
     found = alerts_of(site.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
-    failures = [] if observed.unreadable else site.queries.failures()
-    headline = _headline(alerts)
+    failures = RecentFailures([]) if observed.unreadable else site.queries.failures()
+    headline = _headline(alerts, site.status, observed)
     verdict = alerts[0].severity if alerts else "ok"
-    if verdict in ("ok", "info") and (bugs := fresh_bugs(failures, site.now_ms())):
+    if verdict in ("ok", "info") and (bugs := fresh_bugs(failures.groups, site.now_ms())):
         headline = number_text.plural(bugs, "recent bug")
         verdict = "warn"
+    points = site.connection.metrics.points()
+    is_current = window.shards.at_ms is not None
     return site.render(
         request,
         "overview.html",
@@ -223,11 +225,14 @@ def overview(site: Site, request: Request) -> Response:
         databases=database_reports(statuses),
         metrics=_overview_metrics(window) if statuses else {},
         is_readable=not observed.unreadable,
-        failures=failures,
+        failures=failures.groups,
+        failures_since_ms=failures.since_ms,
         causes_max=CAUSES_SHOWN_MAX,
         sagas=flow_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
         subflows=site.queries.subflow_names(),
-        plots=plots(site.connection.metrics.points(), site.now_ms()),
+        plots=plots(points, site.now_ms(), is_current=is_current),
+        old_since_ms=0 if is_current else last_figures_ms(points),
+        blocked=blocked_counts(statuses).total(),
     )
 
 
@@ -333,16 +338,21 @@ def transaction(site: Site, request: Request) -> Response:
 
 
 def waiting(site: Site, request: Request) -> Response:
-    waiters = lock_waiters(site.statuses)
+    service = request.query_params.get("service", "")[:TEXT_LENGTH_MAX]
     with open_log(site.queries.place) as log:
         backlog = log.backlog(site.now_ms())
+    waits = waits_of(site.statuses, backlog, service)
+    sleeping = TransactionQuery(sleeping=True, limit=WAITERS_MAX)
     return site.render(
         request,
         "waiting.html",
+        service=service,
         backlog=backlog,
-        sleepers=site.queries.orders(TransactionQuery(sleeping=True, limit=WAITERS_MAX)),
-        lock_waits=waiters[:WAITERS_MAX],
-        lock_wait_count=len(waiters),
+        waits=waits,
+        known=site.queries.brief_summaries([one.transaction for one in waits.blocked]),
+        paused_services=[pause.service for pause in site.queries.pauses()],
+        sleepers=[] if service else site.queries.orders(sleeping),
+        lock_waits=waits.locks[:WAITERS_MAX],
     )
 
 
@@ -370,6 +380,9 @@ def services(site: Site, request: Request) -> Response:
     deployed = site.queries.deployed()
     window = site.connection.window()
     has_locks = bool(window.services.totals("lock_waiters", "service"))
+    with open_log(site.queries.place) as log:
+        backlog = log.backlog(site.now_ms())
+    waits = {name: waits_of(site.statuses, backlog, name) for name in deployed.services}
     return site.render(
         request,
         "services.html",
@@ -379,8 +392,11 @@ def services(site: Site, request: Request) -> Response:
         pauses=site.queries.pauses(),
         pins=site.queries.pins(),
         breakers=observation.breakers_of(site.statuses),
+        troubles=troubles_of(site.statuses),
+        waits=waits,
         rows={
-            name: _service_metrics(window, name, has_locks=has_locks) for name in deployed.services
+            name: _service_metrics(window, name, waits[name], has_locks=has_locks)
+            for name in deployed.services
         },
     )
 
@@ -467,12 +483,18 @@ def flow_metrics(
     return rows
 
 
-def _service_metrics(window: MetricsWindow, name: str, *, has_locks: bool) -> dict[str, str]:
+def _service_metrics(
+    window: MetricsWindow, name: str, waits: Waits, *, has_locks: bool
+) -> dict[str, str]:
     shards = window.shards
     own = window.of(f"service-{name}")
     prepare = {"service": name, "phase": "prepare"}
+    waiting = shards.total("waiting", service=name)
+    # The gauge leaves out the steps that have not been sent, such as those for a paused service.
+    if blocked := waits.blocked_counts.get(name):
+        waiting = max(waiting or 0, blocked)
     return {
-        "Waiting": number(shards.total("waiting", service=name)),
+        "Waiting": number(waiting),
         "Prepare p50": number(shards.quantile("step_ms", 0.5, **prepare), " ms"),
         "Prepare p99": number(shards.quantile("step_ms", 0.99, **prepare), " ms"),
         "Retries/s": number(shards.rate("retries", service=name)),
@@ -532,8 +554,7 @@ class Alert(NamedTuple):
     # The consequences of the problem, and the full messages that the page folds away.
     counts: Sequence[str] = ()
     details: Sequence[str] = ()
-    # The query string that selects the aborted transactions to redrive.
-    aborted: str = ""
+    buttons: Sequence[Button] = ()
 
 
 class FirstSeen:
@@ -575,13 +596,26 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
             cause.since_ms,
             counts=one.counts,
             details=one.details,
-            # While the release runs, a redrive would only abort the orders again.
-            aborted=aborted if "until" in cause.aborted else "",
+            buttons=_buttons_of(one),
         )
 
 
-def _headline(alerts: list[Alert]) -> str:
+def _buttons_of(incident: Incident) -> list[Button]:
+    # While a bad release runs, a redrive would only abort the orders again.
+    jumps = (one.aborted for one in (incident.cause, *incident.consequences) if one.aborted)
+    is_too_early = any("until" not in aborted for aborted in jumps)
+    buttons = buttons_for(incident.remedy)
+    return [one for one in buttons if not (is_too_early and "act=redrive" in one.address)]
+
+
+def _headline(alerts: list[Alert], connection: ConnectionStatus, observed: Observed) -> str:
+    if connection.state in _ABSENCES:
+        return _ABSENCES[connection.state]
     problems = sum(alert.severity != "info" for alert in alerts)
+    if flows := list(observation.aborting_flows(observed.actors, observed.now_ms)):
+        worst = max(flows, key=lambda flow: flow.aborted)
+        more = f" ({problems} problems)" if problems > 1 else ""
+        return f"Nearly all transactions of {worst.flow} abort: {redact(worst.code)}{more}"
     if problems:
         return plural(problems, "problem")
     return "Connecting" if alerts else "No problems"
@@ -603,14 +637,6 @@ def _connection_alerts(connection: ConnectionStatus, mode: RunMode, data: str) -
         yield Alert(state, "info", problem, "wait a few seconds", since_ms=since_ms)
 
 
-def code_marked(text: str) -> Markup:
-    parts = [escape(part) for part in f"{text[:1].upper()}{text[1:]}".split("`")]
-    return Markup("").join(
-        Markup("<code>{}</code>").format(part) if index % 2 else part
-        for index, part in enumerate(parts)
-    )
-
-
 @cache
 def _templates() -> Environment:
     templates = templates_of("raytx.console")
@@ -619,7 +645,7 @@ def _templates() -> Environment:
         iso=iso, duration=number_text.format_duration, number=number, plural=plural
     )
     templates.filters.update(redact=redact, as_written=as_written, code_marked=code_marked)
-    templates.filters.update(aborted_remedy=aborted_remedy_of, parked_remedy=parked_remedy_of)
+    templates.filters.update(aborted_remedy=aborted_remedy, parked_remedy=parked_remedy)
     templates.filters.update(remark=remark_on, finding=finding_of)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted, order=order_of)
     return templates

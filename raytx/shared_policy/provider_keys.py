@@ -37,6 +37,14 @@ ADVICE_MARGIN_MS: Final = 3_600_000
 # An operator can make a statement about a step that is parked with one of these.
 LOOKED_UP_CODES: Final = (ErrorCode.KEY_FORGOTTEN, ErrorCode.FAILOVER)
 SENT_AGAIN: Final = "the call is sent again, because an operator has found no record of it"
+REPEATABLE_REMEDY: Final = (
+    "If a repeat of the handler is harmless, unlike the refund of an amount, mark it with "
+    "`@raytx.repeatable` and deploy"
+)
+# A service does not know the attempt that the command must name, so it cannot print that itself.
+ROLLBACK_REMEDY: Final = (
+    f"{REPEATABLE_REMEDY}. `raytx status` has a command for all of the service's stopped rollbacks"
+)
 
 
 class CallNote(NamedTuple):
@@ -107,15 +115,6 @@ def _sent_again(record: Parked, at_ms: int) -> Parked:
     if record.is_wait:
         return Parked.end_wait(record.transaction, record.step, at_ms)
     return replace(record, code=ErrorCode.CALL_UNDER_WAY.value, message=SENT_AGAIN, at_ms=at_ms)
-
-
-def rollback_remedy(service: str) -> str:
-    return (
-        "If a repeat of the handler is harmless, unlike the refund of an amount, mark it with "
-        "`@raytx.repeatable` and deploy. If the provider has carried out none of the service's "
-        "stopped rollbacks, "
-        f"`raytx retry --rollbacks-of {service} --not-served` sends them all again"
-    )
 
 
 def may_repeat(age_ms: int, keys_kept_ms: int) -> bool:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from conformance.counted_logs import new_place
 from conformance.flow_log import FlowLog, flow_begun, wait
 from raytx.admin.health.abort_jumps import abort_jumps
-from raytx.console.failures import failure_groups
+from raytx.console.failures import recent_failures
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.storage.place import DeployedRelease
 from raytx.wire.records import Ended
@@ -71,6 +71,6 @@ def test_searches_status_and_the_console_send_no_statements_for_each_sleeper(
         log = LogReader(snapshot)
         for query in FRUITLESS:
             assert statements_of(lambda: log.find(query)) <= 8, query  # noqa: B023 - called at once
-        assert statements_of(lambda: failure_groups(log)) <= 12
+        assert statements_of(lambda: recent_failures(log).groups) <= 12
         assert statements_of(lambda: abort_jumps(log, releases, LATER)) <= 30
         assert len(log.find(TransactionQuery(flow="order", limit=1_000))) == SLEEPERS

@@ -8,14 +8,17 @@ from collections.abc import Iterator
 
 from raytx.admin.data.planned_move import IF_PLANNED_MOVE
 from raytx.admin.health.advice import Advice, Severity, problem, warning
-from raytx.admin.health.observation import Observed
-from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of
+from raytx.admin.health.observation import Observed, describe_pause
+from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of, pause_part
+from raytx.admin.health.service_trouble import blocked_counts
+from raytx.admin.number_text import plural
 from raytx.deploy.record import RunMode
 from raytx.errors import ErrorCode
 from raytx.storage.place import Loss, ReplicaRole
 from raytx.storage.tables import NO_ANSWER
 from raytx.telemetry.event_log import iso
 from raytx.values.redaction import redact
+from raytx.values.shell_words import shell_word
 from raytx.wire.erasure import COMPACTION
 from raytx.wire.statuses import ActorStatus
 
@@ -229,8 +232,18 @@ def paused(observed: Observed) -> Iterator[Advice]:
             "the deployment was started with --paused: no transaction begins or continues",
             f"when the inspection is over, run `raytx down` and then `{observed.mode.up}`",
         )
-    for what in observed.paused:
-        yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")
+    counts = blocked_counts(observed.actors, ErrorCode.PAUSED)
+    for pause in observed.pauses:
+        option = "--service" if pause.service else "--flow"
+        count = counts[pause.service]
+        waiting = f", with {plural(count, 'transaction')} waiting for it" if count else ""
+        yield warning(
+            f"paused: {describe_pause(pause)}{waiting}",
+            f"run `raytx resume {option} {shell_word(pause.service or pause.flow)}` to lift the "
+            "pause",
+            pause.at_ms,
+            disrupts=[pause_part(pause.service)] if count else (),
+        )
 
 
 def pinned(observed: Observed) -> Iterator[Advice]:
@@ -238,7 +251,7 @@ def pinned(observed: Observed) -> Iterator[Advice]:
         yield warning(
             f"pinned: new transactions of {pin.flow} run version {pin.version} (by "
             f"{redact(pin.who)} since {iso(pin.at_ms)}: {redact(pin.reason)})",
-            f"run `raytx unpin {pin.flow}` to return to the highest version",
+            f"run `raytx unpin {shell_word(pin.flow)}` to return to the highest version",
         )
 
 

@@ -27,6 +27,7 @@ RULES = (
     order_rules.overdue,
     deployment_rules.deploying,
     order_rules.aborting,
+    order_rules.nearly_all_abort,
     order_rules.refusals,
     deployment_rules.recovering,
     order_rules.parked,

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from raytx.admin.deployed import open_log
 from raytx.admin.health.abort_jumps import AbortJump, abort_jumps
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
+from raytx.admin.statements import rollback_attempts
 from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.record import RunMode
@@ -46,6 +47,9 @@ _AFTER_THE_DECISION = ("after_commit", "after_abort")
 RECENT_MINUTES: Final = 15
 # The same share as in the alert RaytxFailing.
 FAILED_SHARE_MAX: Final = 0.05
+# Even refusals are a problem at this share of at least this many decisions.
+NEARLY_ALL: Final = 0.9
+DECISIONS_MIN: Final = 10
 _OUT_OF_TIME: Final = frozenset(
     {ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE}
 )
@@ -78,17 +82,18 @@ class FailingFlow(NamedTuple):
         return is_out_of_time and 0 < self.began_ms < restarted_ms
 
 
+class AbortingFlow(NamedTuple):
+    flow: str
+    aborted: int
+    decided: int
+    # The most frequent code, and the latest transaction that aborted with it.
+    code: str
+    example: str
+
+
 def failing_flows(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[FailingFlow]:
     """Every deploy replaces the shards, so all of their decisions belong to the running release."""
-    recent: defaultdict[str, list[RecentDecision]] = defaultdict(list)
-    for status in statuses:
-        for flow, decisions in status.recent_decisions.items():
-            recent[flow] += [
-                decision
-                for decision in decisions
-                if abs(now_ms - decision.at_ms) < RECENT_MINUTES * 60_000
-            ]
-    for flow, decisions in sorted(recent.items()):
+    for flow, decisions in _recent_decisions(statuses, now_ms):
         failed = [decision for decision in sorted(decisions) if _is_technical(decision.code)]
         if len(failed) > FAILED_SHARE_MAX * len(decisions):
             codes = [code for code, _ in Counter(one.code for one in failed).most_common()]
@@ -97,6 +102,31 @@ def failing_flows(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[Fail
             yield FailingFlow(
                 flow, len(failed), len(decisions), codes, latest.transaction, is_outage=is_outage
             )
+
+
+def aborting_flows(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[AbortingFlow]:
+    """Find the flows of which nearly all recent transactions abort, for any reason but a cancel."""
+    for flow, decisions in _recent_decisions(statuses, now_ms):
+        counted = [one for one in decisions if one.code != ErrorCode.CANCELLED]
+        codes = Counter(one.code for one in counted if one.code)
+        if len(counted) >= DECISIONS_MIN and codes.total() >= NEARLY_ALL * len(counted):
+            ((code, _),) = codes.most_common(1)
+            latest = max(one for one in counted if one.code == code)
+            yield AbortingFlow(flow, codes.total(), len(counted), code, latest.transaction)
+
+
+def _recent_decisions(
+    statuses: Sequence[ActorStatus], now_ms: int
+) -> list[tuple[str, list[RecentDecision]]]:
+    recent: defaultdict[str, list[RecentDecision]] = defaultdict(list)
+    for status in statuses:
+        for flow, decisions in status.recent_decisions.items():
+            recent[flow] += [
+                decision
+                for decision in decisions
+                if abs(now_ms - decision.at_ms) < RECENT_MINUTES * 60_000
+            ]
+    return sorted(recent.items())
 
 
 def _is_technical(code: str) -> bool:
@@ -121,8 +151,7 @@ class Observed:
     without_reserve: Sequence[str] = ()
     free_bytes: int | None = None
     unauthenticated: str = ""
-    paused: Sequence[str] = ()
-    paused_services: Sequence[str] = ()
+    pauses: Sequence[Pause] = ()
     pins: Sequence[Pin] = ()
     losses: Sequence[Loss] = ()
     # The times of the losses that operators have closed.
@@ -132,6 +161,8 @@ class Observed:
     # The transactions whose holds have refused steps.
     holders: Sequence[StoredTransaction] = ()
     failing_flows: Sequence[FailingFlow] = ()
+    # The attempts that a statement about each service's stopped rollbacks must name.
+    rollback_attempts: Mapping[str, Sequence[int]] = field(default_factory=dict)
     # The digests of the running code and of the code to which a reload can return, or "".
     release: str = ""
     previous_release: str = ""
@@ -148,6 +179,10 @@ class Observed:
     # The flows that are refused while a service is down, by service.
     refused_without: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
+    @property
+    def paused_services(self) -> list[str]:
+        return [pause.service for pause in self.pauses if pause.service]
+
 
 def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus]) -> Observed:
     now_ms = time.time_ns() // 1_000_000
@@ -161,6 +196,7 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
             reports = filter(None, (actor.held_refusals for actor in actors))
             holders = list(filter(None, (log.stored(report.holder) for report in reports)))
             flows = [_with_example(flow, log) for flow in failing_flows(actors, now_ms)]
+            attempts = {name: rollback_attempts(log, name) for name in _with_stopped_calls(backlog)}
             jumps = list(abort_jumps(log, releases, now_ms))
         losses = place.losses()
         deploying = reload_in_progress(place, record)
@@ -178,13 +214,13 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
         else place.without_reserve(record.services),
         free_bytes=shutil.disk_usage(place.path).free,
         unauthenticated=unauthenticated_address(record, os.environ),
-        paused=[describe_pause(pause) for pause in pauses.paused],
-        paused_services=[pause.service for pause in pauses.paused if pause.service],
+        pauses=pauses.paused,
         pins=pauses.pins,
         losses=losses,
         closed_losses=pauses.closed_losses,
         holders=holders,
         failing_flows=flows,
+        rollback_attempts=attempts,
         release=record.code,
         previous_release=previous.digest
         if previous
@@ -202,6 +238,11 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
         refused_without=refused_without(record.definitions, pauses.pins),
         is_inspected=bool(record.all_settings.get("paused")),
     )
+
+
+def _with_stopped_calls(backlog: Backlog) -> set[str]:
+    parked = {service for service, code in backlog.parked if code == ErrorCode.KEY_FORGOTTEN}
+    return parked | {wait.service for wait in backlog.forgotten}
 
 
 def describe_pause(pause: Pause) -> str:

@@ -3,11 +3,12 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
+from raytx.admin.advised_commands import with_transaction
 from raytx.admin.health.abort_jumps import AbortJump
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.health.advice import Advice, problem, warning
 from raytx.admin.health.failing_steps import Failing, failing_in
-from raytx.admin.health.observation import RECENT_MINUTES, Observed
+from raytx.admin.health.observation import RECENT_MINUTES, Observed, aborting_flows
 from raytx.admin.health.parts import (
     ACTORS,
     LOSS,
@@ -30,14 +31,14 @@ from raytx.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.transaction_log.queries import OVERDUE_MS, Backlog
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS
-from raytx.shared_policy.provider_keys import rollback_remedy
+from raytx.shared_policy.provider_keys import REPEATABLE_REMEDY, ROLLBACK_REMEDY
 from raytx.storage.place import DeployedRelease
 from raytx.telemetry.event_log import iso
 from raytx.values.redaction import redact
 from raytx.values.shell_words import shell_word
 from raytx.wire.log_messages import SkipCause, Undone
 from raytx.wire.records import Parked
-from raytx.wire.statuses import ActorStatus
+from raytx.wire.statuses import FAILING_LISTED_MAX, ActorStatus
 
 REFUSAL_SHOWN_MS = 60_000
 MESSAGE_CHARS_SHOWN = 500
@@ -90,7 +91,7 @@ def jumps(observed: Observed) -> Iterator[Advice]:
         flow = jump.flow
         example = jump.example
         aborted_flow, code = jump.orders
-        aborted = {"saga": aborted_flow, "code": code, "since": iso(jump.since_ms)}
+        aborted = {"flow": aborted_flow, "code": code, "since": iso(jump.since_ms)}
         aborted |= {"until": iso(jump.until_ms)} if jump.until_ms else {}
         deploy = "a deploy that has since been replaced" if jump.until_ms else "a deploy"
         brief = (
@@ -115,10 +116,7 @@ def jumps(observed: Observed) -> Iterator[Advice]:
 
 
 def _jump_remedy(observed: Observed, jump: AbortJump, aborted: Mapping[str, str]) -> str:
-    options = (
-        f"--{'flow' if name == 'saga' else name} {shell_word(value)}"
-        for name, value in aborted.items()
-    )
+    options = (f"--{name} {shell_word(value)}" for name, value in aborted.items())
     redrive = f"`raytx redrive {' '.join(options)} --dry-run` lists the orders that can run again"
     if jump.until_ms:
         return f"if that release was at fault, {redrive}"
@@ -202,6 +200,22 @@ def aborting(observed: Observed) -> Iterator[Advice]:
         )
 
 
+def nearly_all_abort(observed: Observed) -> Iterator[Advice]:
+    reported = {(flow.flow, flow.codes[0]) for flow in observed.failing_flows}
+    for flow, aborted, decided, code, example in aborting_flows(observed.actors, observed.now_ms):
+        if (flow, code) in reported:
+            continue
+        brief = f"{aborted:,} of {plural(decided, 'recent transaction')} of {flow} aborted"
+        yield warning(
+            f"nearly all transactions of {flow} abort, most often with {redact(code)}: "
+            f"{aborted:,} of the last {decided:,}",
+            f"`raytx show {example}` has the details. Unless you expect this, as in a sell-out, "
+            "check the service or the flow that refuses them",
+            brief=brief,
+            depends_on=[aborts_part(flow, code)],
+        )
+
+
 def refusals(observed: Observed) -> Iterator[Advice]:
     overloaded: dict[str, str] = {}
     latest: dict[str, tuple[int, str]] = {}
@@ -243,11 +257,15 @@ def parked(observed: Observed) -> Iterator[Advice]:
     for service, code, message, count in causes:
         where = f" at {service}" if service else ""
         replays = is_replayed(message)
-        remedy = _REPLAY_REMEDY if replays else _parked_remedy(service, code, message)
+        remedy = _REPLAY_REMEDY if replays else _parked_remedy(observed, service, code, message)
+        if step := observed.backlog.parked_examples.get((service, code, message)):
+            filled = with_transaction(remedy, step.transaction, step.step)
+            is_one_of_many = count > 1 and filled != remedy
+            remedy = f"for the newest: {filled}" if is_one_of_many else filled
         make_advice = problem if code == ErrorCode.FAILOVER else warning
         total = totals[_kind_of_parking(service, code, message)]
         yield make_advice(
-            f"{at_least}{count} parked{where}: {code or 'no code'}{_example(service, message)}",
+            f"{at_least}{count} parked{where}: {code or 'no code'}{_example(message)}",
             f"`raytx list --parked` lists them; {remedy}",
             brief=f"{at_least}{total} parked{where}"
             + (f" with {code}" if code == ErrorCode.FAILOVER else ""),
@@ -263,26 +281,37 @@ def forgotten(observed: Observed) -> Iterator[Advice]:
         groups[wait.service, is_about_rollback(wait.message)].append(wait)
     for (service, _), waits in sorted(groups.items()):
         oldest = waits[0]
+        remedy = _parked_remedy(observed, service, code, oldest.message)
+        remedy = with_transaction(remedy, oldest.transaction)
         what = f"{plural(len(waits), 'rollback')} of undecided flows stopped at {service}"
         yield warning(
-            f"{what}: {code}{_example(service, oldest.message)}",
-            f"the oldest is in {oldest.transaction}; "
-            f"{_parked_remedy(service, code, oldest.message)}",
+            f"{what}: {code}{_example(oldest.message)}",
+            f"the oldest is in {oldest.transaction}; {remedy}",
             oldest.at_ms,
             what,
         )
 
 
-def _example(service: str, message: str) -> str:
+def _example(message: str) -> str:
     """Quote a message, without the advice that `_parked_remedy` gives."""
-    message = message.removesuffix(f". {rollback_remedy(service)}")
+    message = message.removesuffix(f". {ROLLBACK_REMEDY}")
     return f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
 
 
-def _parked_remedy(service: str, code: str, message: str) -> str:
-    if code == ErrorCode.KEY_FORGOTTEN and is_about_rollback(message):
-        return f"{parked_remedy_of(code)}. {rollback_remedy(service)}"
-    return parked_remedy_of(code)
+def _parked_remedy(observed: Observed, service: str, code: str, message: str) -> str:
+    if code != ErrorCode.KEY_FORGOTTEN or not is_about_rollback(message):
+        return parked_remedy_of(code)
+    command = f"raytx retry --rollbacks-of {shell_word(service)} --not-served"
+    commands = [
+        f"`{command}`" if attempt == 1 else f"`{command} --attempt {attempt}`"
+        for attempt in observed.rollback_attempts.get(service) or [1]
+    ]
+    # A lower attempt comes last, or its rollbacks could be stopped again and be sent twice.
+    sends = " and then ".join(reversed(commands))
+    return (
+        f"{parked_remedy_of(code)}. {REPEATABLE_REMEDY}. If the provider has carried out none of "
+        f"the service's stopped rollbacks, run {sends} to send them all again"
+    )
 
 
 def _kind_of_parking(service: str, code: str, message: str) -> tuple[object, ...]:
@@ -306,6 +335,7 @@ def _parked_by_cause(backlog: Backlog) -> Iterator[tuple[str, str, str, int]]:
 def failing(observed: Observed) -> Iterator[Advice]:
     steps_of: defaultdict[tuple[str, str, bool, bool], list[Failing]] = defaultdict(list)
     failures = failing_in(observed.actors)
+    is_cut = any(len(actor.failing) >= FAILING_LISTED_MAX for actor in observed.actors)
     for failure in failures:
         replays = is_replayed(failure.message)
         steps_of[failure.service, failure.code, failure.is_decided, replays].append(failure)
@@ -314,15 +344,15 @@ def failing(observed: Observed) -> Iterator[Advice]:
         if replays:
             yield _replayed(worst, len(steps))
             continue
+        count = f"{'at least ' if is_cut else ''}{plural(len(steps), 'step')}"
         is_down = blames_provider(worst.message)
         then = "and parked if they keep failing" if is_decided else "so fix that service"
         yield warning(
-            f"{plural(len(steps), 'step')} of {'' if is_decided else 'un'}decided transactions "
+            f"{count} of {'' if is_decided else 'un'}decided transactions "
             f"failing at {service}: {code} ({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",
             f"`raytx show {worst.transaction}` has the details; the steps are retried "
             f"automatically, {then}",
-            brief=f"{plural(len(steps), 'step')} failing at {service}"
-            + (" after the decision" if is_decided else ""),
+            brief=f"{count} failing at {service}" + (" after the decision" if is_decided else ""),
             as_cause=f"{service} is unavailable" if is_down else f"{service} keeps failing",
             disrupts=[service_part(service)],
             depends_on=[service_part(service)],
@@ -368,8 +398,8 @@ def crowded(observed: Observed) -> Iterator[Advice]:
     for flow in sorted({flow for actor in observed.actors for flow in actor.crowded}):
         yield warning(
             f"no more sleeping flows of {flow} can wake, because too many are awake and unfinished",
-            f"`raytx list --flow {flow} --state open --no-sleeping` lists them; fix their "
-            "cause, or raise open_transactions_max. Other flows are unaffected",
+            f"`raytx list --flow {shell_word(flow)} --state open --no-sleeping` lists them; fix "
+            "their cause, or raise open_transactions_max. Other flows are unaffected",
             brief=f"sleeping flows of {flow} cannot wake",
             depends_on=outages(observed),
         )
@@ -384,7 +414,7 @@ def schedules(observed: Observed) -> Iterator[Advice]:
             yield make_advice(
                 f"schedule {report.name} cannot start its tick of {iso(report.next_ms)} "
                 f"({report.code}): {clipped(report.message, MESSAGE_CHARS_SHOWN)}",
-                remedy.format(name=report.name, tick=report.next_tick),
+                remedy.format(name=shell_word(report.name), tick=shell_word(report.next_tick)),
             )
         elif report.behind and observed.now_ms - report.next_ms > LATE_MS:
             key = report.kept_open_by_key
@@ -423,8 +453,9 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
             f"{count} decided but not finished, the oldest for "
             f"{observed.backlog.oldest_unfinished_ms // 1_000} s: their prepared steps are "
             "still held",
-            f"`raytx list --state open{awake}` lists them; `raytx show ID` says which service has "
-            "not acknowledged",
+            f"`raytx list --state open{awake}` lists them; "
+            f"`raytx show {observed.backlog.oldest_unfinished or 'ID'}` says which service has not "
+            "acknowledged the oldest",
             observed.now_ms - observed.backlog.oldest_unfinished_ms,
             f"{count} decided but not finished",
             depends_on=[*outages(observed), *failing_at(observed, is_decided=True)],
@@ -459,7 +490,7 @@ def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
         f"{plural(count, 'started or scheduled transaction')} of {last.name} aborted with "
         f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
     )
-    options = f"--flow {last.name} --code {shell_word(last.code)}"
+    options = f"--flow {shell_word(last.name)} --code {shell_word(last.code)}"
     return what, (
         f"nothing retries these: `raytx list {options}` lists them, "
         f"and `raytx show {last.example}` has the latest one's input and cause. Once the cause is "

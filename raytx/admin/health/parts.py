@@ -22,7 +22,8 @@ def outages(observed: Observed) -> list[str]:
 
 def delays(observed: Observed) -> list[str]:
     """Also name the services that keep transactions undecided, and so keep others waiting."""
-    return [*outages(observed), *failing_at(observed, is_decided=False)]
+    pauses = map(pause_part, observed.paused_services)
+    return [*outages(observed), *failing_at(observed, is_decided=False), *pauses]
 
 
 def failing_at(observed: Observed, *, is_decided: bool) -> list[str]:
@@ -32,6 +33,10 @@ def failing_at(observed: Observed, *, is_decided: bool) -> list[str]:
 
 def service_part(name: str) -> str:
     return f"service {name}"
+
+
+def pause_part(service: str) -> str:
+    return f"pause of {service}"
 
 
 def database_part(service: str) -> str:

@@ -1,7 +1,7 @@
 """The health rules for services: their outages, limits, databases and locks."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from raytx.admin.health.advice import Advice, problem, warning
 from raytx.admin.health.failing_steps import failing_in
@@ -15,6 +15,7 @@ from raytx.admin.health.parts import (
     outages,
     service_part,
 )
+from raytx.admin.health.service_trouble import faults_text
 from raytx.admin.number_text import format_duration, plural
 from raytx.admin.transactions.waits import awaited, lock_waiters
 from raytx.deploy.databases.open_votes import database_reports, votes_in
@@ -42,8 +43,8 @@ def simulated_faults(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
         if actor.faults:
             yield warning(
-                f"{actor.role} simulates faults: {_settings_text(actor.faults)}",
-                f"client.set_faults({actor.role!r}, None) switches them off, and so does a start "
+                f"{actor.role} simulates faults: {faults_text(actor.faults)}",
+                f"`client.set_faults({actor.role!r}, None)` switches them off, and so does a start "
                 "without the setting `faults`",
             )
 
@@ -59,7 +60,7 @@ def timed_faults(observed: Observed) -> Iterator[Advice]:
         if fault.kind is FaultKind.KILL:
             continue
         name = fault.actor.removeprefix("service-")
-        what = _FAULT_TEXTS.get(fault.kind) or f"simulates faults: {_settings_text(fault.values)}"
+        what = _FAULT_TEXTS.get(fault.kind) or f"simulates faults: {faults_text(fault.values)}"
         advice = f"this rehearsed fault ends by itself in {format_duration(left_ms)}"
         if left_ms <= 0:
             advice = "this rehearsed fault has just ended"
@@ -71,10 +72,6 @@ def timed_faults(observed: Observed) -> Iterator[Advice]:
 def _age_ms(actor: ActorStatus, now_ms: int) -> int:
     """A status is some seconds old if its reader has waited for another, silent actor."""
     return max(now_ms - int(actor.figures["at_ms"]), 0) if actor.figures else 0
-
-
-def _settings_text(values: Mapping[str, float]) -> str:
-    return ", ".join(f"{name}={value:g}" for name, value in values.items() if name != "seed")
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:
@@ -196,7 +193,8 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
                 "in_doubt_after_ms",
                 "the service asks for the decision automatically; if this persists, another step "
                 "is failing or paused, or a shard is stalled: `raytx list --state preparing` lists "
-                "the transactions, and `raytx show ID` says what each is waiting for",
+                f"the transactions, and `raytx show {observed.backlog.oldest_undecided or 'ID'}` "
+                "says what the oldest is waiting for",
                 brief=f"{plural(count, 'step')} held at {log_role(actor)}",
                 depends_on=delays(observed),
             )

@@ -38,9 +38,9 @@
   const button = document.getElementById("pause");
   const intervalMs = Number(area?.dataset.live ?? 3000);
   const hiddenIntervalMs = 15000;
+  const heldMsMax = 10000;
   let title = document.title.slice(indicator().dataset.warning.length);
   let paused = false;
-  let failed = false;
   let updated = new Date();
   let asked = new Date();
 
@@ -49,6 +49,16 @@
   function show(text) {
     message.textContent = text;
     message.hidden = !text;
+  }
+
+  // Until the next update, nothing in the live part may pass for the present state.
+  function markAsOld() {
+    if (!area || area.classList.contains("old")) return;
+    area.classList.add("old");
+    area.querySelector(".verdict")?.prepend(`As of ${clock(updated)}: `);
+    for (const tick of area.querySelectorAll(".tick")) {
+      if (tick.textContent === "now") tick.textContent = updated.toLocaleTimeString("en-GB");
+    }
   }
 
   // Returns a function that finds the element's counterpart after an update.
@@ -97,12 +107,20 @@
   }
 
   function showFailure(label, explanation) {
-    failed = true;
+    markAsOld();
     Object.assign(indicator(), {
       className: "connection connection-lost", textContent: label.toLowerCase(), title: explanation,
     });
     document.title = `${label} · raytx`;
     show(`${explanation} This page is from ${clock(updated)}.`);
+  }
+
+  // A selection or a tick holds updates back too, but only a lasting one is worth a message.
+  function showAge() {
+    const isHeld = area && new Date() - updated >= heldMsMax;
+    if (paused) markAsOld();
+    const why = paused ? "Updates are paused." : "Updates wait until you clear your selection.";
+    show(paused || (isHeld && mustWait()) ? `${why} This page is from ${clock(updated)}.` : "");
   }
 
   async function update() {
@@ -120,10 +138,10 @@
     showConnection(fresh.content);
     if (area && !mustWait()) {
       replace(fresh.content);
+      area.classList.remove("old");
       updated = new Date();
     }
-    if (failed) show("");
-    failed = false;
+    showAge();
   }
 
   async function refresh() {
@@ -144,6 +162,6 @@
     paused = !paused;
     button.textContent = paused ? "Resume updates" : "Pause updates";
     button.setAttribute("aria-pressed", String(paused));
-    show(paused ? `Paused at ${clock(new Date())}.` : "");
+    showAge();
   });
 })();

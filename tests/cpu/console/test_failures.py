@@ -15,7 +15,7 @@ from raytx.definitions.settings import LogLevel
 from raytx.storage.data_directory import DataDirectory
 from raytx.telemetry.event_log import configure_logging, log_event
 from raytx.wire.records import Decided, Decision, Ended
-from unit.console.site import HOSTILE, ConsoleSite, begun, transaction_id, write_log
+from unit.console.site import HOSTILE, ConsoleSite, attach, begun, transaction_id, write_log
 
 PLACE = "stock.py, line 7, in prepare_receive"
 FAILED = "step 'receive' failed at inventory, attempts: 2; last: E_SERVICE_ERROR: "
@@ -47,11 +47,12 @@ def directory(tmp_path_factory):
 
 
 def test_failures_are_grouped_by_cause_with_bugs_first(directory):
-    groups = Queries(directory, "raytx.actors.shop:app").failures()
+    groups = Queries(directory, "raytx.actors.shop:app").failures().groups
     assert [(group.cause.kind, group.transactions, group.may_have_more) for group in groups] == [
         ("bug", 2, False),
         ("outage", 1, False),
-        *[("business", 20, True)] * 10,
+        *[("business", 21, False)] * 5,
+        *[("business", 20, False)] * 5,
     ]
     text = ConsoleSite(directory, Access()).browser().get("/").text
     assert text.index("KeyError") < text.index("REFUSAL_") < text.index("4 more")
@@ -63,7 +64,9 @@ def test_failures_are_grouped_by_cause_with_bugs_first(directory):
 def test_the_headline_mentions_a_fresh_bug(directory, monkeypatch, minutes, headline):
     monkeypatch.setattr(pages.Site, "now_ms", lambda _: begun(FIRST + minutes).began_ms)
     monkeypatch.setattr(pages, "alerts_of", lambda *_: [])
-    assert f"{headline}</h1>" in ConsoleSite(directory, Access()).browser().get("/").text
+    site = ConsoleSite(directory, Access())
+    attach(site)
+    assert f"{headline}</h1>" in site.browser().get("/").text
 
 
 def test_a_page_leads_with_the_key_and_the_exception_and_marks_failed_attempts(directory):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raytx.admin.advised_commands import with_data, with_transaction
 from raytx.admin.health.deployment_rules import describe_loss
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import Observed
@@ -52,8 +53,11 @@ def test_a_parked_step_gets_the_same_advice_everywhere(directory, code) -> None:
     page = text_of(directory, CODES.index(code))
     for text in (advice.do, MANUAL.read_text()):
         assert remedy[1:] in text
+    filled = with_transaction(remedy, transaction_id(CODES.index(code)), "notify")
+    shown = with_data(filled, directory.data)
+    assert not re.search(r"`raytx [^`]*\b(ID|STEP)\b", shown)
     # Instead of pointing to `raytx show`, the page has the call itself.
-    assert ("-notify" if code == "E_KEY_FORGOTTEN" else remedy[1:]) in page
+    assert ("-notify" if code == "E_KEY_FORGOTTEN" else shown[1:]) in page
     assert not SECOND_SUBMIT.search(page)
 
 

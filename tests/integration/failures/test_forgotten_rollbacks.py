@@ -452,6 +452,8 @@ def test_the_same_command_does_not_release_a_rollback_twice(shop, flow):
     shop.restart()
     assert shop.release() == {"refused": 1}
     assert provider.calls["rollback pay"] == 2
+    until(lambda: f"`{RELEASE} --attempt 2 --data " in shop.run("raytx status"))
+    assert f"`{RELEASE} --data " not in shop.run("raytx status")
     until(lambda: shop.release("--attempt 2") == {"done": 1})
     until(lambda: provider.calls["rollback pay"], 3)
 

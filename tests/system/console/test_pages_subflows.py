@@ -16,7 +16,7 @@ from raytx.admin.timeline.wording import for_people
 from raytx.admin.transactions.folding import find_orders
 from raytx.cli.dev.terminal import OrderLines
 from raytx.cli.main import cli
-from raytx.console.failures import failure_groups
+from raytx.console.failures import recent_failures
 from raytx.console.security import Access
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.storage.data_directory import DataDirectory
@@ -121,7 +121,10 @@ def test_the_overview_sets_the_flows_of_subflows_apart(place):
 
 def test_a_failure_counts_once(place):
     with open_log(place) as log:
-        groups = [(one.cause.saga, one.cause.code, one.transactions) for one in failure_groups(log)]
+        groups = [
+            (one.cause.saga, one.cause.code, one.transactions)
+            for one in recent_failures(log).groups
+        ]
     assert sorted(groups) == [("dine", "DECLINED", 1), ("dine", "NOT_SERVED", 1)]
 
 

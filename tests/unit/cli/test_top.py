@@ -159,7 +159,7 @@ def test_the_tables_show_the_metrics(width: int) -> None:
     assert "committed 30/s   aborted 2/s   refused 0/s   retries 0/s   timeouts 0/s" in text
     assert "open 30   parked -   prepared but undecided 4" in text
     (stock,) = [line for line in lines if line.startswith("stock")]
-    assert "serving" in stock
+    assert "failing" in stock
     assert "open " in stock
     (first,) = [line.split() for line in lines if line.startswith("shard-1")]
     assert first[:2] == ["shard-1", "serving"]

@@ -9,6 +9,7 @@ from raytx.admin.health.observation import Observed, breakers_of
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.pages import _PAGES, Alert, FirstSeen, alerts_of
 from raytx.orchestrator.transaction_log.queries import Backlog
+from raytx.wire.log_messages import Pause
 from unit.console.site import status_of
 
 ATTACHED = ConnectionStatus(ConnectionState.ATTACHED, 5, "")
@@ -61,7 +62,7 @@ def test_alerts_have_a_page_and_a_start_time():
             3, unfinished=1, oldest_unfinished_ms=90_000, parked={("office", "CLOSED"): 2}
         ),
         now_ms=NOW_MS,
-        paused=["flow s (by ann: x)"],
+        pauses=[Pause("s", "", who="ann", reason="x", at_ms=0)],
     )
     alerts = by_rule(alerts_of(ATTACHED, observed, "d"))
     assert alerts.keys() == {"unreachable", "parked", "paused"}

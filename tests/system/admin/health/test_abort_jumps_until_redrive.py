@@ -63,7 +63,7 @@ def test_the_warning_outlasts_the_rollback_and_ends_with_the_redrive(tmp_path, m
     with deploy(5) as client:
         (jump,) = advice(client)
         assert jump.do.startswith("if that release was at fault, `raytx redrive --flow place")
-        assert "act=redrive&amp;saga=place&amp;code=BELOW_MINIMUM&amp;since=" in read(site, "/")
+        assert "act=redrive&amp;flow=place&amp;code=BELOW_MINIMUM&amp;since=" in read(site, "/")
         # An order that its customer has withdrawn is not left to redrive.
         client.cancel(key="o29").outcome(WAIT_S)
         Operator(client).redrive(TransactionQuery(code="BELOW_MINIMUM"), who="ann")

@@ -162,6 +162,16 @@ def test_without_problems_there_is_no_advice() -> None:
             "`raytx reload --previous` returns to release a1",
         ),
         ({"abort_jumps": [JUMP]}, "warn", "pay jumped from 2% to 90%", "raytx redrive --flow pay"),
+        (
+            {
+                "actors": [
+                    actor("shard-0", recent_decisions={"pay": [[NOW_MS, "SOLD_OUT", "t"]] * 10})
+                ]
+            },
+            "warn",
+            "nearly all transactions of pay abort, most often with SOLD_OUT",
+            "`raytx show t`",
+        ),
         ({"failing_flows": [TYPO]}, "warn", "54 of 100 recent", "put the previous code back"),
         (
             {
@@ -300,7 +310,12 @@ def test_without_problems_there_is_no_advice() -> None:
         ),
         ({"actors": [actor(database=DATABASE)]}, "bad", "prepared for 10 s in shop", "settle"),
         ({"actors": [actor(warnings=["pay hides"])]}, "warn", "hides", "hazards.md"),
-        ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
+        (
+            {"pauses": [Pause("", "payment", who="ann", reason="", at_ms=0)]},
+            "warn",
+            "paused: service payment",
+            "`raytx resume --service payment`",
+        ),
         (
             {"pins": [Pin("pay", version=1, who="ann", reason="a bug", at_ms=0)]},
             "warn",
