@@ -442,7 +442,7 @@ def test_a_bulk_action_applies_only_to_the_transactions_that_were_shown(site):
         (
             f"/acts/new?act=resolve&id={transaction_id(2)}&step=receive",
             "resolve",
-            {"transaction": transaction_id(2), "step": "receive"},
+            {"transaction": transaction_id(2), "step": "receive", "attempt": 0},
         ),
         ("/acts/new?act=pause&service=payment", "pause", {"flow": None, "service": "payment"}),
         (
