@@ -339,6 +339,8 @@ def serve(
             path_prefix=path_prefix,
             tokens=limited,
         )
+        if generated:
+            api.state.follow_token(generated)
         server = WebServer(host, listener, certificate, private_key)
         _introduce_api(place, server.url + path_prefix.lstrip("/"), generated)
         if _run_api(api, server, until=lambda: client._connection.has_failed):  # noqa: SLF001 - not public

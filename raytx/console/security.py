@@ -2,8 +2,8 @@
 
 `Guard` checks every request before a page sees it, and adds security headers to every response.
 
-A login lasts 12 hours, or until the console is restarted. A login link has the token in its
-fragment, from which `console.js` fills in the login form.
+A login lasts 12 hours, or until the console is restarted or its token is replaced. A login link has
+the token in its fragment, from which `console.js` fills in the login form.
 """
 
 import hmac
@@ -91,13 +91,19 @@ class Access:
     def may_read(self, request: Request) -> bool:
         return self.token is None or bool(request.state.user)
 
+    def token_digest(self) -> str:
+        """Identify the present token in a way that a cookie may reveal."""
+        text = "" if self.token is None else self.token.text
+        return hmac.new(self.secret.encode(), f"token {text}".encode(), "sha256").hexdigest()
+
 
 class Guard:
     """An ASGI application that checks the host, session, login and forms of each request.
 
-    The guard sets four attributes of `request.state`. `user` is the login name, or "". `form_token`
-    is the token for the page's forms. `form` holds the validated fields of a POST. `guard` is the
-    guard itself.
+    The guard sets five attributes of `request.state`. `user` is the login name, or "". `form_token`
+    is the token for the page's forms. `form` holds the validated fields of a POST. `token_digest`
+    identifies the access token that was valid when the request arrived. `guard` is the guard
+    itself.
     """
 
     def __init__(
@@ -139,6 +145,7 @@ class Guard:
         request.session.clear()
         # The id doubles as the session's CSRF token, since no other site can read the id.
         request.session.update(id=secrets.token_urlsafe(_TOKEN_BYTES), user=user)
+        request.session["token_digest"] = request.state.token_digest
         request.state.user = user
         request.state.form_token = request.session["id"]
 
@@ -166,7 +173,8 @@ class Guard:
         path = request.scope["path"]
         if path.startswith(STATIC_PREFIX):
             return None
-        if "id" not in request.session or request.session["id"] in self._ended_s:
+        request.state.token_digest = self._access.token_digest()
+        if not self._has_session(request):
             if request.method == "GET" and request.headers.get("sec-fetch-site") == "cross-site":
                 # The browser may still have a session, because it omits a SameSite=Strict cookie
                 # when following a link from another site. Have the page reload itself, so that the
@@ -186,6 +194,13 @@ class Guard:
             raise RequestRefused(401, "You are not logged in.", "Log in, then try again.")
         here = path + (f"?{request.url.query}" if request.url.query else "")
         return RedirectResponse(f"{LOGIN_PATH}?next={quote(here, safe='')}", 303)
+
+    def _has_session(self, request: Request) -> bool:
+        session = request.session
+        if "id" not in session or session["id"] in self._ended_s:
+            return False
+        # A login ends with the token that has opened it.
+        return not session["user"] or session.get("token_digest") == request.state.token_digest
 
 
 def checked_name(text: str) -> str:

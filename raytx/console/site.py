@@ -149,6 +149,8 @@ class LoginPages:
         is_new = not request.state.user
         if token is not None and is_new and not token.matches(form.get("token", "")):
             problem = "Wrong token. Open the link that the server has printed, or copy the token."
+            if not token.text:
+                problem = "The token's file is missing or unusable. Restart the console."
             return self._ask_again(request, problem, 403)
         request.state.guard.start_session(request, name)
         if not form.get("draft"):

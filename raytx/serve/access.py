@@ -21,6 +21,7 @@ from raytx.errors import ErrorCode, config_error
 from raytx.serve.documents import RequestError
 from raytx.serve.tokens import TOKEN_CHARS_MIN, Caller, Token
 from raytx.web_safety.hosts import WRONG_HOST, is_own_host
+from raytx.web_safety.token_file import AccessToken
 
 ANY_HOST: Final = "*"
 HOSTS_KEPT: Final = 64
@@ -48,6 +49,7 @@ class HttpAccess:
                 "generate one with `openssl rand -hex 32`"
             )
         self._callers = _callers_by_secret(token, tokens)
+        self._token_file: AccessToken | None = None
         has_token = bool(self._callers)
         self._origins = [_checked_origin(origin, has_token=has_token) for origin in allowed_origins]
         names = frozenset(name.lower() for name in allowed_hosts)
@@ -56,6 +58,10 @@ class HttpAccess:
         self._is_own = lru_cache(HOSTS_KEPT)(
             partial(is_own_host, names=names | {"localhost"}, any_address=False)
         )
+
+    def follow(self, token_file: AccessToken) -> None:
+        """From now on, accept only the token that this file has when a request arrives."""
+        self._token_file = token_file
 
     def middleware(self) -> list[Middleware]:
         cors = Middleware(
@@ -88,6 +94,9 @@ class HttpAccess:
         return not self._callers or self._caller_with(sent) is not None
 
     def _caller_with(self, sent: bytes) -> Caller | None:
+        if self._token_file is not None:
+            is_valid = self._token_file.matches(sent.decode(errors="replace"))
+            return _UNLIMITED if is_valid else None
         known = self._callers.items()
         return next((caller for secret, caller in known if hmac.compare_digest(sent, secret)), None)
 

@@ -272,6 +272,7 @@ class HttpApi:
             lifespan=self._lifespan,
         )
         self.app.state.end_waits = self.end_waits
+        self.app.state.follow_token = access.follow
         self.app.state.webhook_sockets = webhooks.sockets_max if webhooks else 0
 
     def end_waits(self) -> None:

@@ -6,7 +6,7 @@ import secrets
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.values.text_files import UnreadableFileError, read_text
@@ -17,8 +17,16 @@ _TOKEN_BYTES: Final = 32
 _RENEW: Final = "delete the file, and start the server again to get a new token"
 
 
+class _Content(NamedTuple):
+    version: tuple[int, ...]
+    text: str
+
+
 class AccessToken:
-    """Reads the token, after writing a new one if the file is missing or `renew` is true.
+    """The token in a file, which is written first if it is missing or `renew` is true.
+
+    Several servers may share the file, so each follows its changes. While the file is missing or
+    unusable, no token is valid.
 
     Raises:
         DefiniteError: E_DATA_DIR if the file is unusable, or readable by other users.
@@ -31,19 +39,37 @@ class AccessToken:
                 path.unlink(missing_ok=True)
             if not path.exists():
                 create_private_file(path, secrets.token_urlsafe(_TOKEN_BYTES))
-            if path.stat().st_mode & 0o077:
-                raise self._unusable(
-                    f"other users can read this token: {_RENEW}. If this file system cannot keep "
-                    "a file private, move the data to another one"
-                )
-            self.text = read_text(path).strip()
+            self._known = self._read(path.stat())
         except (OSError, UnreadableFileError) as error:
             raise self._unusable(f"the token cannot be read or written: {error}") from None
-        if len(self.text) < _TOKEN_BYTES:
-            raise self._unusable(f"the file has no token: {_RENEW}")
+
+    @property
+    def text(self) -> str:
+        """The token that is valid now, or "" if there is none."""
+        known = self._known
+        try:
+            status = self.path.stat()
+            if _version_of(status) != known.version:
+                known = self._read(status)
+                self._known = known
+        except OSError, UnreadableFileError, DefiniteError:
+            return ""
+        return known.text
 
     def matches(self, text: str) -> bool:
-        return hmac.compare_digest(text.strip().encode(), self.text.encode())
+        valid = self.text
+        return bool(valid) and hmac.compare_digest(text.strip().encode(), valid.encode())
+
+    def _read(self, status: os.stat_result) -> _Content:
+        if status.st_mode & 0o077:
+            raise self._unusable(
+                f"other users can read this token: {_RENEW}. If this file system cannot keep "
+                "a file private, move the data to another one"
+            )
+        text = read_text(self.path).strip()
+        if len(text) < _TOKEN_BYTES:
+            raise self._unusable(f"the file has no token: {_RENEW}")
+        return _Content(_version_of(status), text)
 
     def _unusable(self, problem: str) -> DefiniteError:
         return DefiniteError(ErrorCode.DATA_DIR, f"{self.path}: {problem}")
@@ -60,3 +86,8 @@ def create_private_file(path: Path, text: str) -> None:
             os.fchown(draft.fileno(), path.parent.stat().st_uid, -1)
         with suppress(FileExistsError):
             path.hardlink_to(draft.name)
+
+
+def _version_of(status: os.stat_result) -> tuple[int, ...]:
+    """A new file may reuse the inode of the one that it replaces, so the times count too."""
+    return status.st_ino, status.st_mtime_ns, status.st_ctime_ns, status.st_mode

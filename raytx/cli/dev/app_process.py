@@ -243,6 +243,8 @@ def _serve(run: DevRun, client: Client, path: str) -> None:
     failures = list[str]()
     generated = run.generated_api_token()
     api = create_app(client, token=generated.text if generated else token_in_environment())
+    if generated:
+        api.state.follow_token(generated)
     port = run.server.listener.getsockname()[1]
     access = Access(run.console_token(), cookie=f"raytx_console_{port}", secret=run.secret)
     connection = ConsoleConnection(place)

@@ -306,7 +306,11 @@ def test_the_token_is_private_and_reused(tmp_path):
     assert again.matches(f" {first.text}\n")
     assert not again.matches(first.text[:-1])
     assert not again.matches("")
-    assert not AccessToken(path, renew=True).matches(first.text)
+    old = first.text
+    renewed = AccessToken(path, renew=True)
+    assert not renewed.matches(old)
+    assert not first.matches(old)
+    assert first.matches(renewed.text)
 
 
 @pytest.mark.parametrize(
