@@ -1,6 +1,7 @@
 """An operator's acts, from `retry` and `cancel` to `catch-up`, and their list, `acts`."""
 
 import getpass
+import math
 import os
 import socket
 from collections import Counter
@@ -13,9 +14,10 @@ from typing import Annotated, Any, NoReturn
 import msgspec
 import typer
 from msgspec.structs import replace
-from rich.console import Group
+from rich.console import Group, RenderableType
 from rich.text import Text
 
+from raytx.admin.act_groups import ActGroup, ActPage, grouped_acts
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.deployed import deployed_names, existing, open_log
 from raytx.admin.number_text import plural
@@ -356,13 +358,39 @@ def acts(
 ) -> None:
     """List operator actions, newest first. The deployment need not be running.
 
+    An action on many transactions has one row. With --json, each transaction has its own entry.
+
     Example: raytx acts --limit 20
     """
     with open_log(existing(data)) as log:
+        if transaction is None and not as_json:
+            _print_act_groups(grouped_acts(log, limit, read_max=math.inf))
+            return
         found = log.acts(transaction and log.identify(transaction, "ID"), limit)
     plain = [_action_json(act) for act in found]
+    print_result({"acts": plain}, _act_table(plain), as_json=as_json)
+
+
+def _print_act_groups(page: ActPage) -> None:
+    entries = [
+        _action_json(group.oldest) | {"transaction": _transactions_of(group)}
+        for group in page.groups
+    ]
+    print_result({}, _act_table(entries), as_json=False)
+    if page.before:
+        print_note("older actions are left out: raise --limit")
+
+
+def _transactions_of(group: ActGroup) -> str:
+    if group.is_single:
+        return group.oldest.act.transaction
+    named = [plural(len(group.transactions), "transaction")] if group.has_more else group.examples
+    return "\n".join([*named, *(f"the unstarted children of {batch}" for batch in group.batches)])
+
+
+def _act_table(entries: Sequence[dict[str, Any]]) -> RenderableType:
     table = make_table("time", "who", "action", "on", "step", "reason")
-    for entry in plain:
+    for entry in entries:
         on = entry["transaction"] or _target(entry["saga"], entry["service"], entry.get("schedule"))
         on += f" version {entry['version']}" if "version" in entry else ""
         step = (
@@ -375,9 +403,7 @@ def acts(
             step += f" attempt {entry['attempt']}{finding}"
         cells = (iso(entry["stored_ms"]), entry["who"], entry["act"], on, step, entry["reason"])
         table.add_row(*map(Text, cells))
-    print_result(
-        {"acts": plain}, table if found else "no operator actions are stored", as_json=as_json
-    )
+    return table if entries else "no operator actions are stored"
 
 
 def default_operator() -> str:

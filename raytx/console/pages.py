@@ -4,7 +4,6 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from datetime import datetime
 from functools import cache
 from typing import Any, Final, NamedTuple
@@ -13,7 +12,7 @@ from urllib.parse import urlencode
 from jinja2 import Environment
 from msgspec.structs import asdict
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.responses import HTMLResponse, Response
 
 from raytx.admin import number_text
 from raytx.admin.deployed import open_log
@@ -50,19 +49,15 @@ from raytx.console.waiting import Waits, waits_of
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.record import RunMode
 from raytx.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError, invalid_input
-from raytx.limits import has_control_characters, is_encodable
+from raytx.limits import has_control_characters
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
-from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.rpc.transport import service_of_worker
 from raytx.telemetry.event_log import failed_attempts, iso
 from raytx.telemetry.metrics import MetricsWindow
-from raytx.values.labels import checked_labels
 from raytx.values.redaction import as_written, redact
 from raytx.values.shell_words import shell_word
 from raytx.web_safety.pages import templates_of
-from raytx.wire.batches import batch_key
-from raytx.wire.ids import is_id
 from raytx.wire.statuses import ActorStatus
 
 # The browser's time zone, stored by the pages' script.
@@ -110,8 +105,6 @@ _ABSENCES = {
     ConnectionState.LOST: "The deployment cannot be reached",
 }
 _SILENT = ConnectionStatus(ConnectionState.LOST, since_ms=0, reason="it does not answer")
-
-MATCHES_MAX = 50
 
 REASON_LENGTH_MAX: Final = 500
 
@@ -233,31 +226,6 @@ def overview(site: Site, request: Request) -> Response:
         plots=plots(points, site.now_ms(), is_current=is_current),
         old_since_ms=0 if is_current else last_figures_ms(points),
         blocked=blocked_counts(statuses).total(),
-    )
-
-
-def search(site: Site, request: Request) -> Response:
-    text = request.query_params.get("text", "").strip()
-    if not text:
-        return RedirectResponse("/transactions", 303)
-    with open_log(site.queries.place) as log:
-        found, more = matches(log, text) if len(text) <= TEXT_LENGTH_MAX else ([], [])
-        # An expired key must not lead straight to another transaction with that business key.
-        is_spent = bool(found) and log.spent(text) is not None
-    summaries = site.queries.summaries(found)
-    listed = [one for one in summaries.values() if order_of(one) not in summaries]
-    if len(listed) == 1 and not (more or is_spent):
-        return RedirectResponse(f"/transactions/{listed[0].transaction}", 303)
-    return site.render(
-        request,
-        "search.html",
-        200 if found else 404,
-        text=text[:TEXT_LENGTH_MAX],
-        found=listed,
-        values=site.queries.values(listed),
-        redriven=site.queries.redriven(listed),
-        children=site.queries.children(listed),
-        more=more,
     )
 
 
@@ -418,27 +386,15 @@ def shards(site: Site, request: Request) -> Response:
         )
 
 
-def operator_actions(site: Site, request: Request) -> Response:
-    with open_log(site.queries.place) as log:
-        found = log.acts(limit=LIMIT_MAX)
-        pauses = log.pauses().paused
-    known = site.queries.summaries([entry.act.transaction for entry in found])
-    return site.render(
-        request, "acts.html", found=found, known=known, shown=LIMIT_MAX, pauses=pauses
-    )
-
-
 ROUTES: dict[str, Callable[[Site, Request], Response]] = {
     "/": overview,
     "/connection": connection_state,
-    "/search": search,
     "/transactions": transactions,
     "/transactions/{transaction}": transaction,
     "/waiting": waiting,
     "/parked": parked,
     "/services": services,
     "/shards": shards,
-    "/acts": operator_actions,
 }
 
 
@@ -649,41 +605,6 @@ def _templates() -> Environment:
     templates.filters.update(remark=remark_on, finding=finding_of)
     templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted, order=order_of)
     return templates
-
-
-class Matches(NamedTuple):
-    """The newest matches, and the name and value of each list filter that has older ones."""
-
-    transactions: list[str]
-    more: list[tuple[str, str]]
-
-
-def matches(log: LogReader, text: str) -> Matches:
-    """An exact id or idempotency key wins. The start of an id counts only if nothing else does."""
-    if not is_encodable(text):
-        return Matches([], [])
-    if exact := (is_id(text.lower()) and log.stored(text.lower())) or log.by_key(text):
-        return Matches([exact.begun.transaction], [])
-    # The key of a batch has no transaction until `then` starts.
-    if batch := log.by_key(batch_key(text)):
-        return Matches([batch.begun.transaction], [])
-    pages = {name: log.find(query) for name, query in _queries(log, text)}
-    attempts = {one.transaction for page in pages.values() for one in page}
-    # An order that was redriven is shown once, with its present outcome.
-    found = sorted(set(map(log.newest, attempts)), reverse=True)
-    more = [name for name, page in pages.items() if page and len(attempts) > MATCHES_MAX]
-    return Matches(found[:MATCHES_MAX] or log.named(text), more)
-
-
-def _queries(log: LogReader, text: str) -> Iterator[tuple[tuple[str, str], TransactionQuery]]:
-    yield ("key", text), TransactionQuery(key=text, limit=MATCHES_MAX + 1)
-    for name in log.label_names():
-        for value in dict.fromkeys((text, text.removeprefix(f"{name}="))):
-            # A text that is no valid label may still be a key.
-            with suppress(DefiniteError):
-                labels = dict(checked_labels({name: value}, is_search=True))
-                query = TransactionQuery(labels=labels, limit=MATCHES_MAX + 1)
-                yield ("label", f"{name}={value}"), query
 
 
 def operator_of(request: Request) -> str:

@@ -14,12 +14,14 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from raytx.console.action_list import action_list_page
 from raytx.console.actions import ActionPages
 from raytx.console.connection import ConsoleConnection
 from raytx.console.event_form import event_form, event_page
 from raytx.console.pages import ROUTES, Site
 from raytx.console.queries import Queries
 from raytx.console.redrives import RedrivePages
+from raytx.console.search import search_page
 from raytx.console.security import (
     LOGIN_PATH,
     Access,
@@ -77,11 +79,13 @@ def build_site(queries: Queries, connection: ConsoleConnection, access: Access) 
 
     routes = [
         *(Route(path, partial(page, site)) for path, page in ROUTES.items()),
+        Route("/search", partial(search_page, site)),
         Route(
             "/transactions/{transaction}/events/{event}",
             partial(event_page, site),
             methods=["GET", "POST"],
         ),
+        Route("/acts", partial(action_list_page, site)),
         Route("/acts", actions.act, methods=["POST"]),
         Route("/acts/new", ask),
         Route("/acts/redrives", redrives.act, methods=["POST"]),

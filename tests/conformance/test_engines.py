@@ -196,6 +196,7 @@ def log_calls(groups) -> dict[str, list[tuple]]:
         "all_begun": [(3,)],
         "load": [(keys, ids), ([], [])],
         "acts": [(), ("",), (None, 2), (None, -1), *zip(ids)],
+        "acts_before": [(3, 2), (1 << 62, 99)],
         "resume": [(ReadPosition(0, 50),), (ReadPosition(0, 1 << 40),)],
         "records_after": [(50,), (1 << 40,)],
         "backlog": [*zip(times), (model.now_ms + DAY_MS,)],

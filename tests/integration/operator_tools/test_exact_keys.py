@@ -8,7 +8,7 @@ from integration.shop import APP, open_shop, order
 from polling import WAIT_S, until
 from raytx import DefiniteError, Operator, Settings
 from raytx.admin.deployed import open_log
-from raytx.console.pages import matches
+from raytx.console.search import matches
 from unit.cli.options_typed_names_fixtures import run
 
 

@@ -58,7 +58,8 @@ def get(client, path, **parameters):
 @pytest.mark.parametrize(
     ("text", "keys"),
     [
-        ("o1", {"o1"}),
+        ("o1", {"o1", "o3"}),
+        ("o2", {"o2"}),
         ("A-1", {"o1", "o2"}),
         (" ann ", {"o1", "o2"}),
         ("customer=bob", {"o3"}),
@@ -67,7 +68,7 @@ def get(client, path, **parameters):
         ("a\x00", set()),
     ],
 )
-def test_the_search_finds_labels_and_business_keys_and_an_exact_key_wins(client, text, keys):
+def test_the_search_finds_keys_business_keys_and_labels(client, text, keys):
     answer = get(client, "/search", text=text)
     ids = set(re.findall(r"/transactions/(\w{32})", answer.headers.get("location", answer.text)))
     assert {one.key for one in client.transactions().answer() if one.transaction in ids} == keys
@@ -76,7 +77,7 @@ def test_the_search_finds_labels_and_business_keys_and_an_exact_key_wins(client,
 
 
 def test_a_search_with_many_matches_links_to_all_of_them(client, monkeypatch):
-    monkeypatch.setattr("raytx.console.pages.MATCHES_MAX", 1)
+    monkeypatch.setattr("raytx.console.search.MATCHES_MAX", 1)
     answer = get(client, "/search", text="ann")
     assert 'href="/transactions?label=customer%3Dann"' in answer.text
 
