@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from itertools import batched
+from typing import Final
 
 import msgspec
 
 from raytx.orchestrator.transaction_log.batches import BatchChildren
-from raytx.orchestrator.transaction_log.logged_batch import is_readable_batch
+from raytx.orchestrator.transaction_log.logged_batch import LoggedBatch, is_readable_batch
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.values.redaction import redact
 from raytx.wire.batches import BATCH_FLOW, batch_key
@@ -16,10 +19,17 @@ from raytx.wire.records import StoredTransaction
 
 # How many keys of parked children, of other open ones and of aborted ones are listed.
 KEYS_SHOWN_MAX: Final = 10
+WITHOUT_TRANSACTION: Final = "never started, or expired"
+_OUTCOMES: Final = {"committed": "committed", "aborted": "aborted again"}
+_LOADED_AT_ONCE: Final = 1_000
 
 
-class Sample(NamedTuple):
-    """The first keys of a batch's parked, open or aborted children, and the number of those."""
+class Sample(msgspec.Struct, frozen=True):
+    """The first keys of the children of one kind, and the number of those children.
+
+    The kind is "parked", "open" or "aborted" for the children that the log has in that state now,
+    or `WITHOUT_TRANSACTION` for the aborted ones that no list can show.
+    """
 
     kind: str
     keys: list[str]
@@ -31,7 +41,11 @@ class Sample(NamedTuple):
 
 
 class BatchView(msgspec.Struct, frozen=True):
-    """A batch. `transaction` is its own id, and `open` includes `parked` and `unstarted`."""
+    """A batch. `transaction` is its own id, and `open` includes `parked` and `unstarted`.
+
+    The counts are the batch's own, which never change once it has seen a child's outcome.
+    `redriven` counts those of the `aborted` that have a new attempt, by its present state.
+    """
 
     transaction: str
     key: str
@@ -43,33 +57,38 @@ class BatchView(msgspec.Struct, frozen=True):
     unstarted: int
     committed: int
     aborted: dict[str, int]
+    redriven: dict[str, int]
     parked_keys: list[str]
     open_keys: list[str]
     aborted_keys: list[str]
+    samples: list[Sample]
     is_cancelled: bool
 
     @property
     def ended(self) -> int:
         return self.total - self.open
 
+    @property
+    def has_parked(self) -> bool:
+        return any(sample.kind == "parked" for sample in self.samples)
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a child, or the new attempt of one, has yet to end."""
+        return bool(self.open or self.redriven.get("open"))
+
     def describe(self) -> str:
         among = {"parked": self.parked, "not started": self.unstarted}
         aborted = f"{self.ended - self.committed:,} aborted{_details(self.aborted)}"
+        if count := sum(self.redriven.values()):
+            verb = "was" if count == 1 else "were"
+            aborted += f", of which {count:,} {verb} redriven{_details(self.redriven)}"
         return f"{self.open:,} open{_details(among)}, {self.committed:,} committed, {aborted}"
 
     def describe_end(self) -> str:
         if self.is_cancelled:
             return "the batch was cancelled, and starts nothing more"
         return f"then {self.then}" if self.then else ""
-
-    def samples(self) -> list[Sample]:
-        running = self.open - self.parked - self.unstarted
-        kinds = [
-            Sample("parked", self.parked_keys, self.parked),
-            Sample("open", self.open_keys, running),
-            Sample("aborted", self.aborted_keys, self.ended - self.committed),
-        ]
-        return [sample for sample in kinds if sample.keys]
 
 
 def batches_of(log: LogReader, stored: StoredTransaction) -> list[BatchView]:
@@ -80,7 +99,7 @@ def batches_of(log: LogReader, stored: StoredTransaction) -> list[BatchView]:
         links = log.child_links([stored.begun.transaction]) if stored.flow else ()
         found = log.load([], [link.transaction for link in links if link.saga == BATCH_FLOW])
         found += _ended_by(log, stored)
-    return [_view(BatchChildren.read(log, one)) for one in found if is_readable_batch(one)]
+    return [_view(log, BatchChildren.read(log, one)) for one in found if is_readable_batch(one)]
 
 
 def _ended_by(log: LogReader, stored: StoredTransaction) -> list[StoredTransaction]:
@@ -90,9 +109,11 @@ def _ended_by(log: LogReader, stored: StoredTransaction) -> list[StoredTransacti
     return log.load([], [parent.transaction]) if parent and is_then else []
 
 
-def _view(state: BatchChildren) -> BatchView:
+def _view(log: LogReader, state: BatchChildren) -> BatchView:
     batch = state.logged.batch
     progress = state.progress()
+    aborted = [batch.keys[position] for position, code in sorted(state.outcomes.items()) if code]
+    children = _present_children(log, state.logged)
     return BatchView(
         transaction=state.logged.stored.begun.transaction,
         key=redact(batch.key),
@@ -104,11 +125,48 @@ def _view(state: BatchChildren) -> BatchView:
         unstarted=len(state.unstarted),
         committed=progress.committed,
         aborted=progress.aborted,
+        redriven=_redriven(log, [children[key] for key in aborted if key in children]),
         parked_keys=_shown([child.key for child in state.open if child.parked]),
         open_keys=_shown([child.key for child in state.open if not child.parked]),
         aborted_keys=_shown(progress.aborted_keys),
+        samples=_samples(children, aborted),
         is_cancelled=state.logged.is_cancelled,
     )
+
+
+def _present_children(log: LogReader, logged: LoggedBatch) -> dict[str, TransactionSummary]:
+    """Return the transactions that the filter `batch` selects, by key, in the batch's order."""
+    own = set(logged.own_keys)
+    found = {}
+    for keys in batched(logged.batch.keys, _LOADED_AT_ONCE, strict=False):
+        bound = log.bound_to(keys)
+        summaries = log.summaries(list(bound.values()))
+        for key in filter(bound.__contains__, keys):
+            child = summaries[bound[key]]
+            # A key that was only cancelled has no flow.
+            if key in own or not child.flow:
+                found[key] = child
+    return found
+
+
+def _redriven(log: LogReader, children: Sequence[TransactionSummary]) -> dict[str, int]:
+    by_id = {child.transaction: child for child in children}
+    counts = {"committed": 0, "open": 0, "aborted again": 0}
+    for ids in batched(by_id, _LOADED_AT_ONCE, strict=False):
+        for attempt in (by_id[begun.transaction] for begun in log.begun(ids) if begun.redrive_of):
+            counts[_OUTCOMES.get(attempt.state, "open")] += 1
+    return {outcome: count for outcome, count in counts.items() if count}
+
+
+def _samples(children: Mapping[str, TransactionSummary], aborted: Sequence[str]) -> list[Sample]:
+    unended = {key: child for key, child in children.items() if child.state not in _OUTCOMES}
+    kinds = {
+        "parked": [key for key, child in unended.items() if child.parked],
+        "open": [key for key, child in unended.items() if not child.parked],
+        "aborted": [key for key, child in children.items() if child.state == "aborted"],
+        WITHOUT_TRANSACTION: [key for key in aborted if key not in children],
+    }
+    return [Sample(kind, _shown(keys), len(keys)) for kind, keys in kinds.items() if keys]
 
 
 def _shown(keys: list[str]) -> list[str]:
