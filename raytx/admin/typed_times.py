@@ -59,8 +59,11 @@ def parse_zoned_time(option: str, text: str) -> int:
     )
 
 
-def parse_moment(option: str, text: str) -> Moment:
-    """Like `parse_time`; the result also says whether the zone was left out."""
+def parse_moment(option: str, text: str, *, zone_name: str = "UTC") -> Moment:
+    """Like `parse_time`; the result also says whether the zone was left out.
+
+    If the caller moves such a time to another zone, it passes `zone_name` for the error message.
+    """
     typed = text.strip()
     now_ms = time.time_ns() // 1_000_000
     if _AGE.fullmatch(typed):
@@ -78,8 +81,8 @@ def parse_moment(option: str, text: str) -> Moment:
         raise _invalid_time(
             option,
             text,
-            "is neither a time (2026-12-18T10:00 in UTC, or 2026-12-18T10:00+01:00) nor an age "
-            "(15m, 2h)",
+            f"is neither a time (2026-12-18T10:00 in {zone_name}, or 2026-12-18T10:00+01:00) nor "
+            "an age (15m, 2h)",
         )
     if found.tzinfo:
         return _at(_ms(found))

@@ -14,12 +14,13 @@ from typing import Annotated, Any, NoReturn
 import msgspec
 import typer
 from msgspec.structs import replace
+from pydantic import BaseModel
 from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raytx.admin.act_groups import ActGroup, ActPage, grouped_acts
 from raytx.admin.action_results import ActionStatus
-from raytx.admin.deployed import deployed_names, existing, open_log
+from raytx.admin.deployed import deployed_app, deployed_names, existing, open_log
 from raytx.admin.number_text import plural
 from raytx.admin.operator import (
     TIMEOUT_S,
@@ -30,6 +31,8 @@ from raytx.admin.operator import (
     with_defaults,
 )
 from raytx.admin.statements import is_meant
+from raytx.admin.timeline.history import timeline
+from raytx.admin.timeline.pivots import result_model_of
 from raytx.cli.options import (
     DATA_DEFAULT,
     AnswerTimeout,
@@ -51,6 +54,7 @@ from raytx.cli.output import (
     print_result,
     progress_bar,
 )
+from raytx.client.conversions import refuse_booleans
 from raytx.errors import ErrorCode, invalid_input
 from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
@@ -218,6 +222,9 @@ def resolve(
     """
     found = ... if result is None else parse_json(result, "--result")
     with acting.operator() as operator:
+        if result is not None and step:
+            models = _result_models(place_at(acting.data), transaction, step)
+            refuse_booleans("--result", models, found)
         done = operator.resolve(
             transaction, step, who=acting.name, reason=reason, result=found, attempt=attempt
         )
@@ -516,6 +523,14 @@ def _target(flow: str | None, service: str | None, schedule: str | None = None) 
     if flow:
         return f"flow {flow}"
     return f"service {service}" if service else "the deployment"
+
+
+def _result_models(place: Place, transaction: str, step: str) -> list[type[BaseModel]]:
+    """Return the model of a step's result, or none if the deployed app cannot be imported."""
+    if (app := deployed_app(place)) is None:
+        return []
+    model = result_model_of(app, timeline(place.path, app, transaction).step_named(step))
+    return [model] if model else []
 
 
 def _action_json(stored: StoredAct) -> dict[str, Any]:

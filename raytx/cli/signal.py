@@ -17,6 +17,7 @@ from raytx.cli.options import (
     open_client,
 )
 from raytx.cli.output import print_result
+from raytx.client.conversions import refuse_booleans
 from raytx.client.json_forms import event_models, exact_event
 from raytx.storage.place import Place
 from raytx.values.json_documents import parse_json
@@ -54,6 +55,7 @@ def signal(
         stored = _find(client.deployment.place, transaction)
         identity = stored.begun.transaction if stored else None
         models = event_models(client.deployment.app, event, stored)
+        refuse_booleans(f"event {event}", models, document)
         accepted = client.signal(
             event,
             exact_event(event, models, document),

@@ -129,7 +129,7 @@ def _dropped_by_model(
     model = type(value)
     unset = []
     for name, field in model.model_fields.items():
-        spellings = _spellings(name, field)
+        spellings = spellings_of(name, field)
         if written := next((spelling for spelling in spellings if spelling in given), None):
             yield from _dropped(getattr(value, name), given[written], [*path, written], records)
         elif name not in value.model_fields_set:
@@ -181,7 +181,7 @@ def _aliases(field: dict[str, Any]) -> list[str]:
 @cache
 def _names(model: type[BaseModel]) -> Collection[str]:
     """Return the names of the top-level members. A root model has those of its content."""
-    fields = [_spellings(name, field) for name, field in model.model_fields.items()]
+    fields = [spellings_of(name, field) for name, field in model.model_fields.items()]
     if issubclass(model, RootModel):
         content: Any = model.model_fields["root"].annotation
         records = _records_by_class(model)
@@ -192,7 +192,7 @@ def _names(model: type[BaseModel]) -> Collection[str]:
     return dict.fromkeys(spelling for spellings in fields for spelling in reversed(spellings))
 
 
-def _spellings(name: str, field: FieldInfo) -> list[str]:
+def spellings_of(name: str, field: FieldInfo) -> list[str]:
     """Return the member names from which a field can be read, with aliases first."""
     alias = field.validation_alias or field.alias
     choices = getattr(alias, "choices", [alias])

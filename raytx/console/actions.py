@@ -14,9 +14,11 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from raytx.admin.timeline.history import Timeline
+from raytx.admin.timeline.pivots import result_model_of
+from raytx.client.conversions import conversions_in
 from raytx.console.pages import Site, describe_error, operator_of, reason_of
 from raytx.console.queries import ACTION_STATES, BULK_ACTIONS, action_filters_of
-from raytx.console.schemas import expected_in, skeleton_of
+from raytx.console.schemas import expected_in, schema_of, skeleton_of
 from raytx.console.security import RequestRefused
 from raytx.errors import ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
@@ -216,6 +218,7 @@ class ActionPages:
             who = operator_of(request)
             reason = reason_of(request)
             _check_finding(action, form)
+            self._check_result(action)
             value = self._site.connection.request(action.name, action.arguments(who, reason))
         except RaytxError as error:
             status = 400 if error.code == ErrorCode.INVALID_INPUT else 409
@@ -238,6 +241,16 @@ class ActionPages:
             )
         known = self._site.queries.summaries([one["transaction"] for one in found.listed])
         return self._site.render(request, "result.html", result=found, known=known)
+
+    def _check_result(self, action: ConsoleAction) -> None:
+        if not (action.name == "resolve" and action.is_for_pivot and action.step):
+            return
+        queries = self._site.queries
+        document = parse_json(action.result, "result")
+        step = queries.timeline(action.transactions[0]).step_named(action.step)
+        model = result_model_of(queries.app, step)
+        if model and (converted := conversions_in(model, document)):
+            raise invalid_input(f"result: {converted[0].describe()}")
 
     def _confirmation(
         self,
@@ -262,7 +275,8 @@ class ActionPages:
                 return RedirectResponse(action.address(), 303)
         step = found.step_named(action.step) if found else None
         takes_result = action.name == "resolve" and action.is_for_pivot
-        schema = queries.result_schema(step) if step and takes_result else {}
+        model = result_model_of(queries.app, step) if takes_result else None
+        schema = schema_of(model) if model else {}
         possible = [
             transaction
             for transaction in action.transactions

@@ -15,6 +15,7 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from raytx.admin.transactions.repeated_events import describe_repeat, earlier_event
+from raytx.client.conversions import conversions_in
 from raytx.client.spelling import typo_in_event
 from raytx.console.pages import Site, operator_of
 from raytx.console.schemas import Schema, options_of, schema_of, skeleton_of
@@ -195,8 +196,8 @@ def _send(
     form = request.state.form
     try:
         document = _document(fields, form)
-        if fields is None and (typo := typo_in_event(event.body_model, document)):
-            return 400, {WHOLE: redact(typo.text)}
+        if mistakes := _mistakes(event, fields, document):
+            return 400, mistakes
         nothing = boxed(event.body_model, None) if fields == [] else None
         body = nothing or read_model(event.body_model, document)
     except ValidationError as error:
@@ -232,6 +233,17 @@ def _errors_by_field(error: ValidationError, fields: list[Field]) -> dict[str, s
             return {WHOLE: redact(describe(error))}
         errors.setdefault(str(item["loc"][0]), redact(clipped(item["msg"])))
     return errors
+
+
+def _mistakes(event: Event[Any], fields: list[Field] | None, document: Any) -> dict[str, str]:
+    """Find, by field, the mistakes that the event's model would accept."""
+    if fields is None and (typo := typo_in_event(event.body_model, document)):
+        return {WHOLE: redact(typo.text)}
+    converted = conversions_in(event.body_model, document)
+    names = {field.name for field in fields or ()}
+    if all(one.field in names for one in converted):
+        return {one.field: f"Input should be {one.expected}" for one in converted}
+    return {WHOLE: redact(converted[0].describe())}
 
 
 def _choices(option: Schema) -> dict[str, str]:

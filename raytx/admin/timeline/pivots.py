@@ -2,11 +2,17 @@
 
 from collections.abc import Sequence
 
+from pydantic import BaseModel
+
+from raytx.actors.runtime.handlers.operation import Operation
 from raytx.admin.timeline.steps import StepView
 from raytx.admin.transactions.unanswered_calls import command_if_served
+from raytx.application.app import App
+from raytx.definitions.query_targets import pivots_of
 from raytx.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.core.policy.pivots import Protection, protection_of
 from raytx.shared_policy.provider_keys import LOOKED_UP_CODES
+from raytx.values.codec import codec_of
 from raytx.wire.records import StepAnswer, StoredTransaction
 
 
@@ -17,6 +23,17 @@ def state_of_pivot(row_state: str, code: str, *, is_aborted: bool) -> str:
     if row_state in ("", "ASKED", "REFUSED"):
         return row_state
     return "KEPT" if is_aborted else "DONE"
+
+
+def operation_of(app: App, step: StepView) -> Operation | None:
+    """Return the operation of an awaited `perform_` step, if the app has it."""
+    service = app.by_service.get(step.service)
+    return pivots_of(service).get(step.operation) if hasattr(service, "bound") else None
+
+
+def result_model_of(app: App, step: StepView | None) -> type[BaseModel] | None:
+    operation = operation_of(app, step) if step else None
+    return codec_of(operation.result).model if operation else None
 
 
 def protection_in(stored: StoredTransaction, steps: Sequence[StepView]) -> Protection | None:
