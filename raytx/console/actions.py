@@ -59,7 +59,7 @@ class ConsoleAction(NamedTuple):
 
     @property
     def verb(self) -> str:
-        """The action in words that say what it does, as on its button."""
+        """The action in words that say what it does."""
         if self.name == "retry" and self.attempt:
             return "Send again"
         if self.name != "resolve":
@@ -79,6 +79,19 @@ class ConsoleAction(NamedTuple):
         if self.name == "resolve" or (self.name == "retry" and self.attempt):
             return f"{self.verb}: {f'step {self.step} of ' if self.step else ''}{target}"
         return f"{self.verb} {target}"
+
+    def button(self, count: int, *, is_batch: bool) -> str:
+        """Name the button that confirms the action, for `count` possible transactions."""
+        if not self.transactions:
+            return self.title
+        if count > 1:
+            return f"{self.verb} {count} transactions"
+        if self.name != "cancel":
+            return self.verb
+        # A button named just "Cancel" would seem to close the form.
+        if self.is_for_batch:
+            return "Cancel the open children"
+        return "Cancel the batch" if is_batch else "Cancel the transaction"
 
     @property
     def is_unserved_call(self) -> bool:

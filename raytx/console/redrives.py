@@ -51,6 +51,14 @@ class RedriveForm(NamedTuple):
         given = self.filters._replace(limit=0)._asdict()
         return [(name, value) for name, value in given.items() if value]
 
+    @property
+    def origin(self) -> str:
+        """The address of the page that shows the selection."""
+        if self.filters is not None:
+            return f"/transactions?{self.filters.address(after='')}"
+        is_single = len(self.ids) == 1
+        return f"/transactions/{self.ids[0]}" if is_single else "/transactions?state=aborted"
+
 
 class RedrivePages:
     def __init__(self, site: Site) -> None:
@@ -90,11 +98,9 @@ class RedrivePages:
 
     def _check_again(self, request: Request) -> Response:
         """Repeat the dry run with the ticked cautions, and keep the reason."""
-        dropped = ("include", "after", "seen_act")
         typed = request.state.form.multi_items()
-        kept = [(name, value) for name, value in typed if name not in dropped]
-        wanted = [("include", value) for name, value in typed if name == "wanted"]
-        request.state.form = QueryParams([*kept, *wanted])
+        kept = [(name, value) for name, value in typed if name not in ("after", "seen_act")]
+        request.state.form = QueryParams(kept)
         return self._confirmation(request, RedriveForm.read(request.state.form))
 
     def _redriven_meanwhile(

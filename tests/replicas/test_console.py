@@ -62,7 +62,7 @@ def test_the_console_tells_the_truth_through_a_takeover(postgres_url, tmp_path):
             expect(overview.locator("tbody")).to_contain_text(str(standby.process.pid))
             overview.close()
             (tmp_path / "first" / "declining").unlink()
-            page.get_by_role("button", name="Redrive 1").click()
+            page.get_by_role("button", name="Redrive").click()
             story.says("1 transaction was run again")
             story.resolved_void()
             story.repeated_redrive()

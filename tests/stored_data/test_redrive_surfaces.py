@@ -135,6 +135,7 @@ def confirm(browser, page: str, reason: str = "rule fixed"):
     """Send the page's last form, as a browser would."""
     form = page[page.rindex('action="/acts/redrives"') :]
     fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form)
+    fields += re.findall(r'name="(\w+)" value="([^"]*)" checked', form)
     body = urlencode([*((name, unescape(value)) for name, value in fields), ("reason", reason)])
     headers = {"content-type": "application/x-www-form-urlencoded"}
     return browser.post("/acts/redrives", content=body, headers=headers)
@@ -166,7 +167,7 @@ def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, bro
     assert 'value="redrive"' not in browser.get("/transactions?state=open").text
     address = "/acts/new?act=redrive&matching=yes&flow=fill&code=BELOW_MINIMUM"
     page = browser.get(address).text
-    assert "Redrive 2 transactions?" in page
+    assert re.search(r"can run again</th><td[^>]*>2<", page)
     assert "omebody has cancelled it" in page
     refuse(client, "dan")
     assert "2 of 3" in confirm(browser, page).text
