@@ -34,7 +34,7 @@ def test_commands_and_the_console_choose_the_exact_key(tmp_path):
     assert shown["notes"] == [f"order-1 is also the business key of other transactions: {again}"]
     with open_log(shop.deployment.place) as log:
         assert log.identify("order-1") == paid
-        assert matches(log, "order-1").transactions == [paid]
+        assert matches(log, "order-1").transactions == [paid, again]
 
 
 @pytest.mark.parametrize("action", ["forget", "cancel", "redrive"])
