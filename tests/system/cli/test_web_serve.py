@@ -35,7 +35,8 @@ def run(data, monkeypatch):  # noqa: F811
 
         def create_app(_, **options):
             served.update(options)
-            return SimpleNamespace(state=SimpleNamespace(end_waits=None, webhook_sockets=0))
+            state = SimpleNamespace(end_waits=None, webhook_sockets=0, follow_token=lambda _: None)
+            return SimpleNamespace(state=state)
 
         monkeypatch.setattr(connecting, "connect", connect)
         monkeypatch.setattr(app_module, "create_app", create_app)
