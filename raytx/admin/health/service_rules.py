@@ -56,8 +56,11 @@ def timed_faults(observed: Observed) -> Iterator[Advice]:
         for actor in observed.actors
         for one in actor.timed_faults
     }
+    answering = {actor.name for actor in observed.actors if actor.state != "unreachable"}
     for fault, left_ms in reports.values():
-        if fault.kind is FaultKind.KILL:
+        # The supervisor may have replaced a frozen actor.
+        is_replaced = fault.kind is FaultKind.FREEZE and fault.actor in answering
+        if fault.kind is FaultKind.KILL or is_replaced:
             continue
         name = fault.actor.removeprefix("service-")
         what = _FAULT_TEXTS.get(fault.kind) or f"simulates faults: {faults_text(fault.values)}"
