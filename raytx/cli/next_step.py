@@ -1,5 +1,6 @@
 """Chooses the one step that `raytx reconcile` tells an operator to take next."""
 
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -30,8 +31,8 @@ def _steps(status: LossStatus, review: Review | None, options: ExportOptions) ->
         yield f"start the deployment without --paused, so that it parks the work; then {again}"
     if status.unowned_votes:
         yield f"decide each transaction that is in doubt above; then {again}"
-    if review is not None and review.plan.answers:
-        yield f"{again}, and confirm the plan"
+    if review is not None:
+        yield from _before_other_exports(review, again)
     is_listed = found.parked or found.sleeping
     if status.providers and (status.are_sales_held or (is_listed and review is None)):
         yield _ask_for_exports(status, options)
@@ -87,11 +88,24 @@ def _ask_for_exports(status: LossStatus, options: ExportOptions) -> str:
         f"export all calls of {', '.join(names)} from {since} until now at the provider; then run "
         f"`{command}`"
     )
+    if time.time_ns() // 1_000_000 < status.calls_end_ms:
+        text = f"wait until {iso(status.calls_end_ms)} for slow calls to end, and {text}"
     if not options.payments:
         text += ". Add --column reference=NAME to name the column that has `call.reference`"
     if len(names) > 1:
         text += ". For a service whose calls may be repeated, give --may-repeat SERVICE instead"
     return text
+
+
+def _before_other_exports(review: Review, again: str) -> Iterator[str]:
+    if review.plan.answers:
+        yield f"{again}, and confirm the plan"
+    early = review.early_exports
+    if early and review.found.losses:
+        yield (
+            f"export the calls of {', '.join(early)} again after {iso(max(early.values()))}, "
+            f"because a slow call of the lost window may take effect until then; then {again}"
+        )
 
 
 def _after_review(review: Review, options: ExportOptions) -> Iterator[str]:

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from raytx.definitions.flow import flows_run_by
 from raytx.definitions.service_kind import ServiceKind
+from raytx.retry import CALL_MS_MAX
 
 # No longer default is safe, because some providers do forget their keys this soon.
 KEYS_KEPT_MS_DEFAULT: Final = 30 * 60_000
@@ -25,12 +26,14 @@ def keys_kept_ms_of(service: object) -> int:
 
 def kept_by_providers(services: Iterable[Any]) -> dict[str, int]:
     """Return the `keys_kept_ms` of each service that calls a provider, by name."""
+    return {service.name: keys_kept_ms_of(service) for service in filter(_has_provider, services)}
+
+
+def call_limits_of_providers(services: Iterable[Any]) -> dict[str, int]:
+    """Return the `call_ms_max` of the same services."""
     return {
-        service.name: keys_kept_ms_of(service)
-        for service in services
-        if service.raytx_kind is not ServiceKind.DATABASE
-        and service.external_operations()
-        and not flows_run_by(service)
+        service.name: getattr(service, "call_ms_max", CALL_MS_MAX)
+        for service in filter(_has_provider, services)
     }
 
 
@@ -41,6 +44,12 @@ def shortest_keys_kept_ms(services: Iterable[Any]) -> int:
 def has_invalid_keys_kept(service: object) -> bool:
     value = _declared(service)
     return value is not None and _in_ms(value) is None
+
+
+def _has_provider(service: Any) -> bool:
+    if service.raytx_kind is ServiceKind.DATABASE:
+        return False
+    return bool(service.external_operations()) and not flows_run_by(service)
 
 
 def _in_ms(value: object) -> int | None:

@@ -123,6 +123,8 @@ class BanksRig(ExitStack):
         self.data = data
         self.settings = None
         self.resumes_sales = False
+        # What to call once, after the next start.
+        self.after_start = []
         self._client = None
         self.urls = [new_database(server), new_database(server)]
         self.dialect = on(server.url)
@@ -161,6 +163,8 @@ class BanksRig(ExitStack):
             self._client = connect(self.data, app=self.app, settings=self.settings, in_process=True)
             if self.resumes_sales:
                 Operator(self._client).resume_sales(who="me")
+            while self.after_start:
+                self.after_start.pop()()
         return self._client
 
     def stop(self) -> None:

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import contextmanager
+from functools import partial
 
 from starlette.testclient import TestClient
 from typer.testing import CliRunner
@@ -22,6 +23,7 @@ from raytx.deploy.in_process.host import Host
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.storage.engines import place_at
 from raytx.wire.statuses import read_statuses
+from skipped_calls import skip_lost_calls
 from unit.console.site import FakeConnection
 
 NOWHERE = OnPostgres.NOWHERE
@@ -79,6 +81,7 @@ class Incidents:
         """The operator lists no lost order, so that only their receipts protect them."""
         self.kill()
         self.rig.resumes_sales = True
+        self.rig.after_start.append(partial(skip_lost_calls, self._patch))
         self.rig.data = self._folder / "backup"
 
     def kill(self):

@@ -70,6 +70,7 @@ class Cards(Service):
 
     name = "cards"
     keys_kept_ms = timedelta(days=1)
+    call_ms_max = 5_000
     commit_pay = None
 
     def perform_charge(self, call: Call, purchase: Purchase) -> str | Refused | NotYet:

@@ -11,6 +11,7 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,7 +21,7 @@ import psycopg
 
 from app_folders import in_own_folder
 from child_processes import ChildProcess
-from databases.renewing_shop import PROVIDER_SCHEMA, SCHEMA, provider
+from databases.renewing_shop import PROVIDER_SCHEMA, SCHEMA, Cards, provider
 from forked_commands import run_command
 from polling import WAIT_S, until
 from raytx import connect
@@ -170,6 +171,9 @@ class Drill(NamedTuple):
         commands = re.findall(r"`raytx (reconcile[^`]*)`", step)
         words = shlex.split(commands[-1]) if commands else []
         if "FILE" in words:
+            # The step may ask to wait for slow calls first.
+            time.sleep(Cards.call_ms_max / 1_000 if step.startswith("wait") else 0)
+            self._write_export()
             words[words.index("FILE")] = str(self.export)
             words += ["--column", "reference=Description"]
         assert words or step.startswith("nothing"), step

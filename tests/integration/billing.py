@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import time
 import uuid
@@ -16,6 +17,9 @@ from built_commands import build_cli
 from integration import billing_app
 from raytx import App, Client, Settings, TransactionQuery, connect
 from raytx.application.app_names import portable_path
+from raytx.retry import CALL_MS_MAX
+
+DAY_MS = 86_400_000
 
 
 class Billing:
@@ -23,6 +27,7 @@ class Billing:
         self._folder = folder
         self._server_url = server_url
         self.days_ahead = 0.0
+        self._awaits_lost_calls = False
         self.data = self.new_location()
         real_ns = time.time_ns
         patch.setattr(time, "time_ns", lambda: real_ns() + int(self.days_ahead * 86_400e9))
@@ -35,7 +40,15 @@ class Billing:
 
     def start(self, app: App = billing_app.app, **settings: Any) -> Client:
         chosen = Settings(**settings) if settings else None
-        return connect(self.data, app=portable_path(app) or app, settings=chosen, in_process=True)
+        client = connect(self.data, app=portable_path(app) or app, settings=chosen, in_process=True)
+        if self._awaits_lost_calls:
+            self.let_calls_end()
+        return client
+
+    def let_calls_end(self) -> None:
+        """Skip the time for which an operator must wait after a restore."""
+        self._awaits_lost_calls = False
+        self.days_ahead += (CALL_MS_MAX + 1_000) / DAY_MS
 
     def run(self, *words: object) -> Result:
         data = () if words[0] == "copy" else ("--data", self.data)
@@ -51,8 +64,9 @@ class Billing:
         self.ask("backup", backup)
         return backup
 
-    def restore(self, backup: Path) -> None:
+    def restore(self, backup: Path, *, lets_calls_end: bool = True) -> None:
         """Restore a backup as the manual says, and use the result from now on."""
+        self._awaits_lost_calls = lets_calls_end
         self.data = self.new_location()
         if self._server_url:
             self.ask("copy", backup, self.data)
@@ -66,6 +80,13 @@ def billing(
 ) -> Billing:
     url = request.getfixturevalue("postgres").url if request.param == "postgres" else ""
     return Billing(tmp_path, url, monkeypatch)
+
+
+def write_export(path: Path, text: str) -> None:
+    """Give the file the time of the test's clock, which the file system does not follow."""
+    path.write_text(text)
+    now_ns = time.time_ns()
+    os.utime(path, ns=(now_ns, now_ns))
 
 
 def keys(client: Client, **filters: Any) -> list[str]:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from integration import recovery_app
-from integration.billing import Billing, keys
+from integration.billing import Billing, keys, write_export
 from polling import WAIT_S, until
 from raytx import Client
 
@@ -44,13 +44,15 @@ class RecoveryRig:
     def paid(self) -> Counter[str]:
         return Counter(self.payments().values())
 
-    def reconcile(self, *words: str, text: str = "") -> Any:
-        """Pass a complete export, in which `text` follows each reference."""
+    def export(self, text: str = "") -> tuple[object, ...]:
+        """Write a complete export, in which `text` follows each reference; return its options."""
         export = self.folder / "export.csv"
         rows = (f"{reference}{text},Paid\n" for reference in self.payments())
-        export.write_text("".join(("Reference,Status\n", *rows)))
-        stated = ("--payments", export, "--complete", "cards", "--since", "30d")
-        return self.billing.ask("reconcile", *stated, *words, "--yes")
+        write_export(export, "".join(("Reference,Status\n", *rows)))
+        return "--payments", export, "--complete", "cards", "--since", "30d"
+
+    def reconcile(self, *words: str, text: str = "") -> Any:
+        return self.billing.ask("reconcile", *self.export(text), *words, "--yes")
 
     def listed(self, found: Any) -> dict[str, str]:
         """Return why each invoice is listed for entry by hand."""

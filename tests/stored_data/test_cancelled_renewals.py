@@ -11,6 +11,7 @@ from integration.magazine_app import asleep, cards, charged, codes_at_the_end, f
 from polling import WAIT_S, until
 from raytx import Abort, App, Flow, Operator, StepError, Subflow, Tx, connect
 from raytx.cli.main import cli
+from skipped_calls import skip_lost_calls
 
 CANCELLED = "E_CANCELLED"
 
@@ -122,12 +123,13 @@ def test_an_undo_runs_although_it_has_the_flow_of_a_cancelled_series(tmp_path) -
 @pytest.mark.parametrize("route", ["start", "delayed start", "do"])
 @pytest.mark.parametrize("is_served", [True, False])
 def test_after_a_restore_a_cancelled_renewal_commits_only_if_it_was_served(
-    tmp_path, route, is_served
+    tmp_path, monkeypatch, route, is_served
 ) -> None:
     with connected(tmp_path / "lost") as client:
         begin(client, route)
         raytx(tmp_path / "lost", "backup", str(tmp_path / "restored"))
     with connected(tmp_path / "restored") as client:
+        skip_lost_calls(monkeypatch)
         cancel(client)
         Operator(client).retry(["again/1"], who="ann", served=[])
         wake(client, "again/1")

@@ -10,12 +10,14 @@ from raytx.admin.action_results import ActionResult, ActionStatus
 from raytx.admin.data.forget import all_matches
 from raytx.admin.data.loss_plan import Item, LossAnswer, Plan, Statements, make_plan, next_answers
 from raytx.admin.data.lost_payments import PaymentComparison, PaymentMatcher, ProviderSteps
-from raytx.admin.data.payment_rows import Payment
+from raytx.admin.data.payment_export import PaymentExport
 from raytx.admin.data.reconcile import Reconciliation, reconciliation
 from raytx.admin.deployed import open_log
 from raytx.admin.operator import Operator
 from raytx.application.app import App
+from raytx.definitions.kept_keys import call_limits_of_providers
 from raytx.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.core.policy.loss_rules import calls_end_ms
 from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -35,6 +37,9 @@ class Review(NamedTuple):
     found: Reconciliation
     comparison: PaymentComparison
     plan: Plan
+    # The services whose complete exports may lack a call of the lost run that was still under way,
+    # each with the time by which all such calls have ended.
+    early_exports: Mapping[str, int]
 
     @property
     def is_finished(self) -> bool:
@@ -55,31 +60,32 @@ class LossRecovery:
     `patience_s` is how long to wait for work that is under way, while none of it ends.
     """
 
-    def __init__(
-        self, place: Place, app: App, payments: Sequence[Payment], patience_s: float
-    ) -> None:
+    def __init__(self, place: Place, app: App, export: PaymentExport, patience_s: float) -> None:
         self._place = place
         self._app = app
-        self._payments = payments
+        self._export = export
         self._steps = ProviderSteps(app)
         losses = place.open_losses() or place.losses()[-1:]
-        self._matcher = PaymentMatcher(payments, self._steps, lost_period(losses).since_ms)
+        self._matcher = PaymentMatcher(export.payments, self._steps, lost_period(losses).since_ms)
         self._patience_s = patience_s
 
     def review(self, said: Statements) -> Review:
         found = reconciliation(self._place, self._app, _now_ms())
         with open_log(self._place) as log:
             comparison = self._matcher.compare(log, found)
-        return Review(found, comparison, make_plan(found, comparison, self._steps, said))
+        early = self._early_exports(said)
+        plan = make_plan(found, comparison, self._steps, said, early)
+        return Review(found, comparison, plan, early)
 
     def list_lost_orders(
         self, operator: Operator, said: Statements, *, who: str, reason: str
     ) -> None:
         """Store the references. Sales resume if every provider is covered for the whole window."""
         losses = self._place.open_losses()
-        is_covered = (said.complete | said.may_repeat).issuperset(self._steps.keys_kept_ms)
+        complete = said.complete.difference(self._early_exports(said))
+        is_covered = (complete | said.may_repeat).issuperset(self._steps.keys_kept_ms)
         is_complete = bool(losses) and is_covered and said.since_ms <= lost_period(losses).since_ms
-        references = [payment.reference for payment in self._payments if payment.step]
+        references = [payment.reference for payment in self._export.payments if payment.step]
         operator.list_lost_orders(references, complete=is_complete, who=who, reason=reason)
 
     def answer(
@@ -118,6 +124,14 @@ class LossRecovery:
             elif _closes(operator, who, reason):
                 return Answered(counts, [], is_closed=True)
         return Answered(counts, [])
+
+    def _early_exports(self, said: Statements) -> dict[str, int]:
+        loss_ms = lost_period(self._place.losses()).until_ms
+        limits = call_limits_of_providers(self._app.services)
+        needed = said.complete - said.may_repeat
+        ends_ms = {name: calls_end_ms(loss_ms, limits[name]) for name in sorted(needed)}
+        exported_ms = self._export.exported_ms
+        return {name: at_ms for name, at_ms in ends_ms.items() if exported_ms[name] < at_ms}
 
     def _lacks_exports(self) -> bool:
         return bool(self._steps.keys_kept_ms) and are_sales_held(self._place)

@@ -6,7 +6,7 @@ as the lost run has left them. Otherwise it could charge an invoice that has bee
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -80,9 +80,14 @@ class Plan(NamedTuple):
 
 
 def make_plan(
-    found: Reconciliation, comparison: PaymentComparison, steps: ProviderSteps, said: Statements
+    found: Reconciliation,
+    comparison: PaymentComparison,
+    steps: ProviderSteps,
+    said: Statements,
+    early_exports: Mapping[str, int],
 ) -> Plan:
-    judge = _Judge(comparison, steps, said)
+    """`early_exports` is as in `Review`."""
+    judge = _Judge(comparison, steps, said, early_exports)
     items = _whole_retries([judge.item(work) for work in (*found.parked, *found.sleeping)])
     plan = Plan([], [], [], [item for item in items if item.answer is LossAnswer.UNKNOWN])
     certain = []
@@ -113,11 +118,16 @@ def request_of(item: Item) -> tuple[str, str]:
 
 class _Judge:
     def __init__(
-        self, comparison: PaymentComparison, steps: ProviderSteps, said: Statements
+        self,
+        comparison: PaymentComparison,
+        steps: ProviderSteps,
+        said: Statements,
+        early_exports: Mapping[str, int],
     ) -> None:
         self._comparison = comparison
         self._steps = steps
         self._said = said
+        self._early_exports = early_exports
         # By family, the services of the payments that belong to no transaction in the log.
         self._strays = defaultdict[int, set[str]](set)
         self._paid_strays = defaultdict[int, set[str]](set)
@@ -197,6 +207,10 @@ class _Judge:
         needed = set(services) - said.may_repeat
         if missing := needed - said.complete:
             return f"no export of {min(missing)} is stated to be complete"
+        if early := needed.intersection(self._early_exports):
+            service = min(early)
+            ends = iso(self._early_exports[service])
+            return f"the export of {service} is from before {ends}, so it may lack a slow call"
         called_ms = work.first_call_ms
         if _is_new_child(work):
             # Another parent may have started it at any time in the lost window.

@@ -5,11 +5,12 @@ from typing import NamedTuple
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.data.reconcile import Reconciliation
 from raytx.application.app import App
-from raytx.definitions.kept_keys import kept_by_providers
+from raytx.definitions.kept_keys import call_limits_of_providers
 from raytx.deploy.databases.settle import Fate, SettledVote, Settlement, settle
 from raytx.errors import RaytxError
+from raytx.orchestrator.core.policy.loss_rules import calls_end_ms
 from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
-from raytx.storage.place import Place
+from raytx.storage.place import Place, lost_period
 
 
 class LossStatus(NamedTuple):
@@ -22,6 +23,8 @@ class LossStatus(NamedTuple):
     providers: list[str]
     is_running: bool
     are_sales_held: bool
+    # How early the providers' exports may be made.
+    calls_end_ms: int
 
     @property
     def unowned_votes(self) -> list[SettledVote]:
@@ -67,6 +70,10 @@ def loss_status(
         report = audit(place.path, app) if app else None
     except RaytxError as error:
         problem = error.message
-    providers = sorted(kept_by_providers(app.services)) if app else []
+    limits = call_limits_of_providers(app.services) if app else {}
+    providers = sorted(limits)
     is_held = are_sales_held(place) and (app is None or bool(providers))
-    return LossStatus(found, settlement, report, problem, providers, is_running(place), is_held)
+    end_ms = calls_end_ms(lost_period(found.losses).until_ms, max(limits.values(), default=0))
+    return LossStatus(
+        found, settlement, report, problem, providers, is_running(place), is_held, end_ms
+    )

@@ -4,6 +4,7 @@ A status word that has no known meaning is an error. `payment_rows` combines the
 """
 
 import re
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
@@ -84,6 +85,8 @@ class FileSummary(NamedTuple):
 class PaymentExport(NamedTuple):
     files: list[FileSummary]
     payments: list[Payment]
+    # By service, the latest time at which its oldest file may have been exported, in Unix ms.
+    exported_ms: dict[str, int]
 
 
 def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExport:
@@ -94,7 +97,10 @@ def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExpor
     """
     summaries = []
     by_reference = defaultdict[tuple[str, str], list[PaymentRow]](list)
+    exported_ms: dict[str, int] = {}
     for file in files:
+        at_ms = _exported_ms(file)
+        exported_ms[file.service] = min(at_ms, exported_ms.get(file.service, at_ms))
         summary, entries = _read_file(file, form)
         summaries.append(summary)
         for reference, rows in entries.items():
@@ -103,7 +109,17 @@ def read_export(files: Iterable[ExportFile], form: ExportFormat) -> PaymentExpor
     for _, name in form.columns:
         if plain_name(name) not in used:
             raise invalid_input(f"--column: no file has the column {name!r}")
-    return PaymentExport(summaries, [combined(found) for found in by_reference.values()])
+    payments = [combined(found) for found in by_reference.values()]
+    return PaymentExport(summaries, payments, exported_ms)
+
+
+def _exported_ms(file: ExportFile) -> int:
+    """A file that is about to be read is no newer than that, whatever its own time says."""
+    try:
+        written_ns = file.path.stat().st_mtime_ns
+    except OSError as error:
+        raise invalid_input(f"--payments: {file.path}: {error.strerror}") from None
+    return min(written_ns, time.time_ns()) // 1_000_000
 
 
 def _read_file(

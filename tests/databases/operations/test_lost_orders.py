@@ -21,6 +21,7 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.wire.ids import began_ms_of, oldest_id
 from raytx.wire.receipt_names import OrderName
+from skipped_calls import skip_lost_calls
 
 pytestmark = pytest.mark.each_dialect
 
@@ -295,7 +296,7 @@ def test_a_key_with_an_old_id_is_kept_if_it_was_sealed_during_the_loss(rig, ops,
     assert rig.balances() == ([90, 110] if is_lost else [80, 120])
 
 
-def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_path):
+def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_path, monkeypatch):
     with ops.stalled():
         ops.back_up()
         rig.data = tmp_path / "backup"
@@ -306,6 +307,7 @@ def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_p
         assert rig.prepared() == [1, 1]
         ops.kill()
     assert ops.await_parking().code == "E_FAILOVER"
+    skip_lost_calls(monkeypatch)
     ops.operator.cancel(["order"], who="me")
     until(rig.prepared, [0, 0])
 

@@ -31,6 +31,7 @@ class Bill(BaseModel):
 
 class Cards(Service):
     name = "cards"
+    call_ms_max = 5_000
 
     async def prepare_charge(self, call: Call, request: Bill) -> Bill:
         (BOOKS / call.idempotency_key).write_text(f"{{request.customer}} {{request.cents}}")
@@ -82,6 +83,12 @@ def cancel_key(data: Path, key: str) -> None:
     subprocess.run(command, cwd=data.parent, check=True, timeout=WAIT_S)
 
 
+def work_to_answer(data: Path) -> list[object]:
+    """Return the parked work, once the calls of the lost run have ended."""
+    found = raytx(data, "reconcile")
+    return [] if found["next"].startswith("wait") else found["parked"]
+
+
 @pytest.mark.slow
 def test_the_provider_charges_nobody_twice(tmp_path: Path) -> None:
     data, restored, backup, books = (tmp_path / one for one in ("data", "new", "backup", "books"))
@@ -125,7 +132,7 @@ def test_the_provider_charges_nobody_twice(tmp_path: Path) -> None:
         shutil.copytree(backup, restored, symlinks=True)
         raytx(restored, "up", "--no-dashboard")
         raytx(restored, "resume", "--flow", "collect")
-        until(lambda: len(raytx(restored, "reconcile")["parked"]), 2)
+        until(lambda: len(work_to_answer(restored)), 2)
         assert (raytx(restored, "status")["healthy"], charges()) == (False, lost)
         for work in raytx(restored, "reconcile")["parked"]:
             is_served = f"{work['key'].removeprefix('collect/')} 500" in charges()

@@ -44,6 +44,7 @@ from raytx.storage.engines import place_at
 from raytx.wire.messages import Kind
 
 HOUR_MS = 3_600_000
+WALLET_CALL_MS_MAX = 100
 FORGOTTEN = "E_KEY_FORGOTTEN"
 
 
@@ -62,7 +63,7 @@ class StoredError(Exception):
 
 class ForgetfulWallet(Service):
     name = "wallet"
-    call_ms_max = 100
+    call_ms_max = WALLET_CALL_MS_MAX
     keys_kept_ms = 6 * HOUR_MS
 
     def reset(self):
@@ -272,6 +273,8 @@ class WalletShop:
         self.data = shutil.copytree(f"{self.data}-backup", f"{self.data}-restored", symlinks=True)
         self.ahead_ms += after_hours * HOUR_MS
         self.start()
+        # No call of the lost run is under way any more.
+        self.ahead_ms += WALLET_CALL_MS_MAX
 
     def run(self, command):
         words = shlex.split(command)[1:]
@@ -510,6 +513,18 @@ def test_a_step_goes_on_after_a_move_if_it_is_looked_up_or_its_key_lasts(shop, c
     wallet.answers.clear()
     calls = wallet.calls
     shop.run(command)
+    until(lambda: wallet.calls > calls)
+
+
+def test_a_decided_step_is_looked_up_only_once_its_lost_call_has_ended(shop, monkeypatch):
+    shop.fail(Sale(failing="perform", has_effect=False))
+    monkeypatch.setattr(ForgetfulWallet, "call_ms_max", 60_000)
+    shop.restore(after_hours=7)
+    until(shop.parked, ["E_FAILOVER"])
+    calls = wallet.calls
+    assert "E_CALL_UNDER_WAY" in shop.run("raytx retry o1 --not-served --json")
+    shop.pass_hours(0.1)
+    shop.run("raytx retry o1 --not-served")
     until(lambda: wallet.calls > calls)
 
 

@@ -206,6 +206,8 @@ class Shop:
     def restore(self, after_hours=0):
         self.data = shutil.copytree(f"{self.data}-backup", f"{self.data}-restored", symlinks=True)
         self.restart(after_hours)
+        # No call of the lost run is under way any more.
+        self.ahead_ms += Cards.call_ms_max
 
     def run(self, command):
         words = [*shlex.split(command)[1:], "--data", str(self.data)]

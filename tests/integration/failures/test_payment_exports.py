@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
+from integration.billing import Billing, billing, keys, write_export  # noqa: F401 - a fixture
 from polling import WAIT_S, until
 from raytx import (
     Abort,
@@ -146,7 +146,7 @@ def export(billing: Billing, records=charges, service="cards"):
     """Write a provider's records, and return the option that names the file."""
     path = billing._folder / f"{service}.csv"
     rows = (f"{reference},{status}\n" for reference, (_, status) in records.items())
-    path.write_text("".join(("Reference,Status\n", *rows)))
+    write_export(path, "".join(("Reference,Status\n", *rows)))
     return "--payments", f"{service}={path}"
 
 
@@ -159,7 +159,7 @@ def answer_for(billing: Billing, work, service, rows):
     """Return the planned answer for the only work in doubt, whose identity is `{id}` in a row."""
     path = billing._folder / "rows.csv"
     text = "\n".join(("Reference,Status,Amount", *rows, ""))
-    path.write_text(text.format(id=work["provider_key"][:32]))
+    write_export(path, text.format(id=work["provider_key"][:32]))
     words = ("--payments", f"{service}={path}", "--complete", service, "--since", "9d")
     found = billing.ask("reconcile", *words, "--caught-up", "--dry-run")
     (item,) = (*found["plan"], *found["questions"])

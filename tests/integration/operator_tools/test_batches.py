@@ -23,6 +23,7 @@ from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import obstacles_of
 from raytx.orchestrator.core.load import admission
 from raytx.orchestrator.transaction_log.reader import LogReader
+from skipped_calls import skip_lost_calls
 
 APP = "integration.batch_app:app"
 PEOPLE = ["ann", "broke", "slow", "slower"]
@@ -248,7 +249,7 @@ def test_a_child_that_the_code_refuses_parks_the_batch_but_delays_no_other(offic
 
 
 @pytest.mark.parametrize("gate", ["closed", "paused"])
-def test_a_restored_batch_or_parent_charges_nobody_twice(office, gate):
+def test_a_restored_batch_or_parent_charges_nobody_twice(office, monkeypatch, gate):
     """The backup is taken before the parent has read the people, or before the children start."""
     office.run("raytx pause --flow renew --reason wait")
     if gate == "closed":
@@ -266,6 +267,7 @@ def test_a_restored_batch_or_parent_charges_nobody_twice(office, gate):
     (office.folder / "people").write_text("cy\nbob\nann\n")
     office.data = shutil.copytree(f"{office.data}-backup", f"{office.data}-new", symlinks=True)
     office.start()
+    skip_lost_calls(monkeypatch)
     office.run("raytx resume --flow renew")
     count = 3 if gate == "closed" else 2
 

@@ -21,6 +21,7 @@ from polling import WAIT_S, until
 from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.policy.parking import ENDS, End
+from skipped_calls import skip_lost_calls
 
 CALLS = ("hold", "slot", "pay", "fee", "capture", "bonus")
 FORGOTTEN = "E_KEY_FORGOTTEN"
@@ -172,7 +173,7 @@ def test_nobody_pays_twice_with_a_rare_code(market, monkeypatch, code):
 
 @pytest.mark.parametrize("is_served", [False, True])
 @pytest.mark.parametrize("then", ["approval first", "bounce"])
-def test_nobody_pays_twice_after_a_restore(market, then, is_served):
+def test_nobody_pays_twice_after_a_restore(market, monkeypatch, then, is_served):
     """The backup has orders that are asleep before their calls, or that have a step left."""
     sellers = [f"s{number}" for number in range(ORDERS)]
     if then == "bounce":
@@ -193,6 +194,7 @@ def test_nobody_pays_twice_after_a_restore(market, then, is_served):
         approve()
         until(lambda: market.find(state="open"), [])
     market.restore()
+    skip_lost_calls(monkeypatch)
     approve()
     until(lambda: len(market.find(code="E_FAILOVER", parked=True)), ORDERS)
     take_every_action(market, sellers)

@@ -5,6 +5,7 @@ from raytx import Operator, connect
 from raytx.storage.engines import place_at
 from release import gallery_orders, postgres_dumps
 from release.reading import folder, raytx
+from skipped_calls import skip_lost_calls
 
 
 def test_confirmed_flows_commit_or_abort_and_the_loss_closes(postgres, monkeypatch) -> None:
@@ -18,6 +19,7 @@ def test_confirmed_flows_commit_or_abort_and_the_loss_closes(postgres, monkeypat
     monkeypatch.setattr(postgres_dumps, "_SAME_SERVER", "SELECT 1")
     place = place_at(postgres_dumps.restore("sql_gallery", postgres, folder("sql_gallery")))
     with connect(place.path, app="release.gallery:app", in_process=True) as client:
+        skip_lost_calls(monkeypatch)
         operator = Operator(client)
         assert not follow_advice()
         until(follow_advice)

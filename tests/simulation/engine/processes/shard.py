@@ -48,6 +48,11 @@ class CheckedShard(SimulatedShard):
         unknown = self.actor._unknown
         unknown.still_unknown = partial(self._still_unknown, unknown.still_unknown)  # type: ignore[method-assign]
 
+    def start_serving(self) -> None:
+        # A simulated disaster ends every call of the lost run, so no answer needs to wait for one.
+        self.actor._core.lost_calls.call_ms_max = {}
+        super().start_serving()
+
     def _observe(self, apply: Callable[[Effects], None], effects: Effects) -> None:
         super()._observe(partial(self._check_effects, apply), effects)
 
