@@ -687,6 +687,8 @@ class ActRequest(Wire, frozen=True):
     result: bytes = b""
     # See `Act.attempt`.
     attempt: int = 0
+    # See `Act.recorded`.
+    recorded: tuple[tuple[str, str], ...] = ()
 
 
 class Committing(Wire, frozen=True):

@@ -659,6 +659,10 @@ class Resolved(Wire, frozen=True, tag="resolved"):
     attempt: int = 0
 
 
+# The service of each call, and the text that follows the identity in its reference.
+type RecordedCalls = tuple[tuple[str, str], ...]
+
+
 class Act(Wire, frozen=True, tag="act"):
     """An operator's action with its time and reason, logged before the action is performed."""
 
@@ -683,6 +687,8 @@ class Act(Wire, frozen=True, tag="act"):
     redriven_as: str = ""
     # The attempt of `step` that the operator has looked up; see `provider_keys`.
     attempt: int = 0
+    # With `served`, the calls that the providers' exports have, whether or not they were paid.
+    recorded: RecordedCalls = ()
 
     @property
     def title(self) -> str:
@@ -847,6 +853,8 @@ class StoredTransaction(Wire, frozen=True):
     lost_run_ms: int = 0
     # The flows of the CANCEL_SERIES actions on an open transaction.
     series_marks: tuple[str, ...] = ()
+    # The latest `Act.recorded` of an open transaction.
+    recorded: RecordedCalls = ()
 
     @property
     def cancelled_series(self) -> tuple[str, ...]:
@@ -922,4 +930,5 @@ def with_act(stored: StoredTransaction, act: Act) -> StoredTransaction:
         stored,
         checked_loss_ms=max(stored.checked_loss_ms, act.loss_ms),
         served=stored.served if keeps_finding else act.served,
+        recorded=act.recorded or stored.recorded,
     )

@@ -25,12 +25,12 @@ def fitting_steps(
     found: dict[str, list[str]] = {}
     free = set(steps)
     for text in sorted(texts, key=lambda text: (len(text), text)):
-        fits = sorted(step for step in free if _fits(step, text))
-        if text in fits:
-            fits = [step for step in fits if step == text or step not in answered]
-        if len(fits) == 1:
-            free.remove(fits[0])
-        found[text] = fits
+        names = sorted(step for step in free if fits(step, text))
+        if text in names:
+            names = [step for step in names if step == text or step not in answered]
+        if len(names) == 1:
+            free.remove(names[0])
+        found[text] = names
     return found
 
 
@@ -41,9 +41,9 @@ def rivals_of(text: str, steps: Sequence[str], operations: Iterable[str]) -> lis
     """
     if len(steps) != 1:
         return list(steps)
-    longer = {one for one in operations if len(one) > len(steps[0]) and _fits(one, text)}
+    longer = {one for one in operations if len(one) > len(steps[0]) and fits(one, text)}
     return [*steps, *sorted(longer)] if longer else []
 
 
-def _fits(step: str, text: str) -> bool:
+def fits(step: str, text: str) -> bool:
     return text.startswith(step) and not _OWN_SUFFIX.match(text, len(step))

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.policy.loss_rules import (
 from raytx.orchestrator.core.policy.pivots import why_not_instead
 from raytx.orchestrator.core.policy.served_steps import OPEN_END
 from raytx.orchestrator.core.policy.verdicts import ParkOrder
+from raytx.orchestrator.core.recovery.lost_branches import LostBranches
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck
 from raytx.orchestrator.core.recovery.served_requests import may_send
 from raytx.orchestrator.core.state.states import Phase, RunState
@@ -77,6 +78,10 @@ class LostFlows:
         pivot = following.record.pivot if isinstance(following, Send) and following.record else ""
         if pivot and unseen and pivot not in txn.lost_run.served:
             return loss_rules.on_doubted_commit(why_not_instead(pivot, unseen))
+        if isinstance(following, Send) and following.record and txn.lost_run.served:
+            calls = self._receipts.provider_calls
+            branches = LostBranches(txn, self._call, self._newest, calls, unseen)
+            return next(filter(None, map(branches.harm_of, following.steps)), None)
         return None
 
     def _match_served(self, txn: Transaction, following: Next) -> list[str]:

@@ -6,9 +6,9 @@ import msgspec
 
 from raytx.orchestrator.core.policy.loss_rules import Evidence, served_step
 from raytx.orchestrator.core.policy.lost_requests import needs_finding
-from raytx.orchestrator.core.policy.served_steps import OPEN_END, fitting_steps, rivals_of
+from raytx.orchestrator.core.policy.served_steps import OPEN_END, fits, fitting_steps, rivals_of
 from raytx.orchestrator.core.state.states import RunState
-from raytx.wire.records import StoredTransaction
+from raytx.wire.records import RecordedCalls, StoredTransaction
 
 
 class LostRun(msgspec.Struct, eq=False, gc=False):
@@ -23,6 +23,8 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     finding: tuple[str, ...] = ()
     served: tuple[str, ...] = ()
     earlier_steps: frozenset[str] = frozenset()
+    # See `Act.recorded`.
+    recorded: RecordedCalls = ()
     # See `StoredTransaction.loss_ms` and `lost_run_ms`.
     loss_ms: int = 0
     run_ms: int = 0
@@ -40,16 +42,17 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     earliest_call_ms: int = 0
 
     def restore(self, stored: StoredTransaction, *, is_in_doubt: bool) -> None:
-        self.note_served(stored.served or ())
+        self.note_served(stored.served or (), stored.recorded)
         self.is_in_doubt = is_in_doubt
         self.loss_ms = stored.loss_ms
         self.run_ms = stored.lost_run_ms
         self.needs_finding = needs_finding(stored)
 
-    def note_served(self, finding: tuple[str, ...]) -> None:
+    def note_served(self, finding: tuple[str, ...], recorded: RecordedCalls = ()) -> None:
         """Take an operator's word on what providers served in the lost run."""
         self.is_in_doubt = bool(finding)
         self.finding = finding
+        self.recorded = recorded or self.recorded
         self.served = tuple(map(served_step, finding))
         self.needs_finding = False
 
@@ -58,12 +61,22 @@ class LostRun(msgspec.Struct, eq=False, gc=False):
     ) -> list[str]:
         """Name the served steps anew, and return any that fit one entry; see `served_steps`."""
         names = [served_step(entry) for entry in self.finding]
-        texts = [name.removesuffix(OPEN_END) for name in names if name.endswith(OPEN_END)]
-        matches = fitting_steps(texts, asked, answered)
+        matches = fitting_steps(self.open_texts, asked, answered)
         closed = (name for name in names if not name.endswith(OPEN_END))
-        self.served = (*closed, *(one for text, fits in matches.items() for one in fits or [text]))
-        rivals = (rivals_of(text, fits, operations) for text, fits in matches.items())
+        self.served = (*closed, *(one for text, own in matches.items() for one in own or [text]))
+        rivals = (rivals_of(text, own, operations) for text, own in matches.items())
         return next(filter(None, rivals), [])
+
+    @property
+    def open_texts(self) -> list[str]:
+        names = map(served_step, self.finding)
+        return [name.removesuffix(OPEN_END) for name in names if name.endswith(OPEN_END)]
+
+    def has_unpaid_record(self, service: str, step: str) -> bool:
+        """Whether an export shows that the lost run has sent a step that was not served."""
+        paid = {*self.served, *self.open_texts}
+        texts = (text for name, text in self.recorded if name == service and text not in paid)
+        return any(fits(step, text) for text in texts)
 
     def note_earlier_steps(self, steps: Iterable[str]) -> None:
         if self.is_in_doubt:

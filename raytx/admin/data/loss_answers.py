@@ -10,6 +10,7 @@ from raytx.admin.action_results import ActionResult, ActionStatus
 from raytx.admin.data.forget import all_matches
 from raytx.admin.data.loss_plan import Item, LossAnswer, Plan, Statements, make_plan, next_answers
 from raytx.admin.data.lost_payments import PaymentComparison, PaymentMatcher, ProviderSteps
+from raytx.admin.data.paid_steps import recorded_calls
 from raytx.admin.data.payment_export import PaymentExport
 from raytx.admin.data.reconcile import Reconciliation, reconciliation
 from raytx.admin.deployed import open_log
@@ -22,7 +23,7 @@ from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.place import Place, lost_period
-from raytx.wire.records import Parked, StoredTransaction, TransactionState
+from raytx.wire.records import Parked, RecordedCalls, StoredTransaction, TransactionState
 
 # A flow that starts its successor at once would otherwise keep the command running for ever.
 ROUNDS_MAX: Final = 1_000
@@ -52,6 +53,11 @@ class Answered(NamedTuple):
     # The actions that were refused, or got no reply.
     failures: list[ActionResult]
     is_closed: bool = False
+
+
+class _Finding(NamedTuple):
+    served: tuple[str, ...]
+    recorded: RecordedCalls
 
 
 class LossRecovery:
@@ -213,21 +219,27 @@ def _apply(
     operator: Operator, items: Sequence[Item], who: str, reason: str
 ) -> Iterator[tuple[Item, ActionResult]]:
     # The keys are the findings of the retries, and None for the cancels.
-    groups = defaultdict[tuple[str, ...] | None, dict[str, Item]](dict)
+    groups = defaultdict[_Finding | None, dict[str, Item]](dict)
     for item in items:
         work = item.work
         if item.answer in (LossAnswer.STEP_DONE, LossAnswer.RESOLVE):
             step = work.step or None
             yield item, operator.resolve(work.transaction, step, who=who, reason=reason)
         else:
-            finding = None if item.answer is LossAnswer.CANCEL else tuple(item.steps)
+            finding = None if item.answer is LossAnswer.CANCEL else _finding_of(item)
             groups[finding][work.transaction] = item
     for finding, group in groups.items():
-        act = operator.cancel if finding is None else partial(operator.retry, served=finding)
+        act: Callable[..., list[ActionResult]] = operator.cancel
+        if finding is not None:
+            act = partial(operator.retry, served=finding.served, recorded=finding.recorded)
         ids = list(group)
         for first in range(0, len(ids), _ACTIONS_AT_ONCE):
             for result in act(ids[first : first + _ACTIONS_AT_ONCE], who=who, reason=reason):
                 yield group[result.transaction], result
+
+
+def _finding_of(item: Item) -> _Finding:
+    return _Finding(tuple(item.steps), recorded_calls(item.payments) if item.steps else ())
 
 
 def _name_of(item: Item) -> tuple[str, str, LossAnswer]:

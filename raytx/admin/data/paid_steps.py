@@ -1,13 +1,16 @@
 """Finds the step to which each payment of a transaction belongs; see `served_steps`."""
 
 from collections.abc import Collection, Iterator, Sequence
+from typing import Final
 
 from raytx.admin.data.payment_rows import Payment, PaymentState
 from raytx.application.app import App
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.core.policy.served_steps import OPEN_END, fitting_steps
 from raytx.orchestrator.core.recovery.operator_actions import STEP_CHARS_MAX
-from raytx.wire.records import LoggedStep, StoredTransaction
+from raytx.wire.records import LoggedStep, RecordedCalls, StoredTransaction
+
+_TEXT_CHARS_MAX: Final = STEP_CHARS_MAX - len(OPEN_END)
 
 
 class PaidSteps:
@@ -54,7 +57,7 @@ class PaidSteps:
         )
         if is_known or is_operation or has_stem or not _may_ask_for_more(stored):
             return text
-        return text[: STEP_CHARS_MAX - len(OPEN_END)] + OPEN_END
+        return text[:_TEXT_CHARS_MAX] + OPEN_END
 
     def _known(self, stored: StoredTransaction) -> Iterator[LoggedStep]:
         begun = stored.begun
@@ -63,6 +66,11 @@ class PaidSteps:
             yield from stage.steps
         if stored.decided and stored.decided.flow:
             yield from stored.decided.flow.performs
+
+
+def recorded_calls(payments: Sequence[Payment]) -> RecordedCalls:
+    calls = {(one.service, one.step[:_TEXT_CHARS_MAX]) for one in payments if one.step}
+    return tuple(sorted(calls))
 
 
 def _may_ask_for_more(stored: StoredTransaction) -> bool:
