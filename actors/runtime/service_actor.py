@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.inquiries.inquirer import Inquirer, first_open_steps
 from raytx.actors.runtime.inquiries.late_rollbacks import LateRollbacks
@@ -36,7 +38,7 @@ from raytx.actors.runtime.rounds.in_doubt import InDoubtTracker
 from raytx.actors.runtime.rounds.round_runner import RoundRunner, run_round
 from raytx.actors.runtime.rounds.unsynced import commits_to_redo, expects_sync
 from raytx.actors.runtime.service_kinds import queries_of, runner_of
-from raytx.actors.runtime.steps.ledger import Key, Retention
+from raytx.actors.runtime.steps.ledger import Key, Retention, answer
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, UNASKED, Handled, Work, finish_first
 from raytx.actors.runtime.subflows.operation import ShardCalls
 from raytx.application.participant import ParticipantSpec
@@ -51,6 +53,7 @@ from raytx.wire.ids import partition_in
 from raytx.wire.log_messages import RedoReply
 from raytx.wire.messages import Command, CommandBundle, Kind, QueryBundle, QueryReply, Reply, Status
 from raytx.wire.statuses import SentStatus, status_fields
+from raytx.wire.step_names import UNDER_WAY
 
 if TYPE_CHECKING:
     pass
@@ -271,6 +274,20 @@ class ServiceActor(ParticipantActor):
 
     def _handled(self) -> int:
         return self._runner.handled
+
+    def _take(self, bundle: CommandBundle) -> str:
+        """Answer the questions about calls under way, which need no round."""
+        questions = [one for one in bundle.commands if one.operation == UNDER_WAY]
+        if not questions:
+            return super()._take(bundle)
+        others = [one for one in bundle.commands if one.operation != UNDER_WAY]
+        peer = super()._take(replace(bundle, commands=others))
+        self._server.put(peer, [self._report_calls(question) for question in questions])
+        return peer
+
+    def _report_calls(self, question: Command) -> Reply:
+        key = question.transaction, question.request.decode()
+        return answer(question, _ACK, under_way_ms=self._async_calls.under_way_ms(key))
 
     def _note(self, bundle: CommandBundle, admitted: list[Command]) -> None:
         super()._note(bundle, admitted)

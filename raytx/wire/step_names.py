@@ -21,6 +21,9 @@ SEAL: Final = "(seal)"
 HOLD: Final = "(held)"
 RECEIPT: Final = "(receipt)"
 FENCE_OFF: Final = "(fence)"
+# Asks a service how long the calls of the step in its request may still take effect. The service
+# answers at once, so this is the operation of no step.
+UNDER_WAY: Final = "(under way)"
 # Up to data format 31, this event marked a protected flow whose series was cancelled. No event of
 # an app can have this name.
 END_OF_SERIES: Final = "(cancel series)"

@@ -1,6 +1,7 @@
 """Flows that await a bank's payout. The bank's books are files, so that it also runs on Ray."""
 
 import json
+import time
 from datetime import timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -53,6 +54,8 @@ class BankFolder:
 
     def pay(self, key):
         (self.path / "called").touch()
+        while self.has("hanging"):
+            time.sleep(0.02)
         if self.has("broken"):
             raise ValueError("the bank has failed before the payout")
         (self.path / f"{key}.paid").touch()

@@ -155,6 +155,37 @@ def test_a_cancel_of_an_unserved_call_needs_its_retries_to_be_paused(office):
     until(office.bank.payouts, 1)
 
 
+def check_cancel_awaits_hanging_thread(office, replace_shard):
+    office.submit(trouble="hanging")
+    try:
+        office.run("raytx pause --service bank --reason outage")
+        replace_shard()
+        assert "E_CALL_UNDER_WAY" in office.run("raytx cancel p --not-served")
+        time.sleep(2 * Bank.call_ms_max / 1_000)
+        assert "E_CALL_UNDER_WAY" in office.run("raytx cancel p --not-served")
+    finally:
+        office.bank.switch("broken", on=True)
+        office.bank.switch("hanging", on=False)
+    until(lambda: "E_CALL_UNDER_WAY" not in office.run("raytx cancel p --not-served"))
+    assert (office.outcome().code, office.bank.payouts()) == ("E_CANCELLED", 0)
+
+
+def test_a_restart_does_not_end_the_hanging_thread_of_a_paused_call(office):
+    check_cancel_awaits_hanging_thread(office, office.restart)
+
+
+@pytest.mark.slow
+def test_on_ray_a_crash_of_the_shard_does_not_end_a_hanging_thread(head, tmp_path):
+    def kill_shards():
+        for status in office.client.deployment.statuses():
+            if "shard" in status["role"]:
+                send_signal(status["pid"], signal.SIGKILL)
+
+    office = Office(tmp_path)
+    with running(office.data, APP) as office.client:
+        check_cancel_awaits_hanging_thread(office, kill_shards)
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_parked_flow_refuses_every_cancel_and_continues_after_a_retry(office, restarts):
     office.parked("closed")

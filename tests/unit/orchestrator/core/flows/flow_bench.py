@@ -35,7 +35,7 @@ from raytx.wire.messages import (
     SubmitRequest,
 )
 from raytx.wire.records import FlowRecords, Record, StoredTransaction
-from raytx.wire.step_names import BUILT_IN
+from raytx.wire.step_names import BUILT_IN, UNDER_WAY
 
 DAY_MS = 24 * 3_600_000
 SCHEDULES = {"nightly": "any rule"}
@@ -325,7 +325,7 @@ class FlowBench:
 
 
 def _serve(command: Command) -> Reply:
-    if command.kind is not Kind.PREPARE:
+    if command.kind is not Kind.PREPARE or command.operation == UNDER_WAY:
         return _reply(command, Status.ACK)
     if command.step_kind not in BUILT_IN and decode_plain(command.request)["n"] < 0:
         return _reply(command, Status.NO, code="NEGATIVE")
