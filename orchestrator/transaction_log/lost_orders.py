@@ -10,7 +10,7 @@ A child in those records is listed by its whole identity, which its repeat takes
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,10 +18,14 @@ from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.storage.place import Loss, Place
 from raytx.storage.restores import EARLIER_LOSS_MS, SALES_RESUMED_MS
 from raytx.storage.tables import LOST_MARKS
-from raytx.wire.identities import child_mark, former_identity, order_mark
+from raytx.wire.identities import child_mark, former_identity, key_mark, order_mark
 from raytx.wire.ids import is_id
 from raytx.wire.messages import Parent
 from raytx.wire.records import Begun
+
+# This key is listed if a lost payment may be that of a child from before data format 32, whose
+# reference does not show its key. No transaction can have this key.
+UNNAMED_CHILDREN: Final = "\0unnamed children"
 
 
 class LostOrders(NamedTuple):
@@ -41,6 +45,12 @@ class LostOrders(NamedTuple):
             return bool(self.identity_of_lost_run(begun))
         is_keyed = isinstance(origin, Parent) and bool(origin.former_identity)
         return is_keyed and child_mark(begun.identity) in self.read_marks()
+
+    def may_be_unnamed_child(self, submitted: Begun, loss: LastLoss) -> bool:
+        """Whether a caller's order may repeat a child that an earlier release has paid for."""
+        if not (submitted.may_reach_providers and self._predates_upgrade(loss)):
+            return False
+        return key_mark(self.deployment, UNNAMED_CHILDREN) in self.read_marks()
 
     def identity_of_lost_run(self, submitted: Begun) -> str:
         """Return the identity with which a listed order repeats its calls; "" if it is unlisted."""

@@ -19,7 +19,7 @@ from raytx.application.app import App
 from raytx.definitions.kept_keys import call_limits_of_providers
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.core.policy.loss_rules import calls_end_ms
-from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
+from raytx.orchestrator.transaction_log.lost_orders import UNNAMED_CHILDREN, are_sales_held
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.place import Place, lost_period
@@ -84,7 +84,7 @@ class LossRecovery:
         return Review(found, comparison, plan, early)
 
     def list_lost_orders(
-        self, operator: Operator, said: Statements, *, who: str, reason: str
+        self, operator: Operator, said: Statements, review: Review, *, who: str, reason: str
     ) -> None:
         """Store the references. Sales resume if every provider is covered for the whole window."""
         losses = self._place.open_losses()
@@ -92,7 +92,10 @@ class LossRecovery:
         is_covered = (complete | said.may_repeat).issuperset(self._steps.keys_kept_ms)
         is_complete = bool(losses) and is_covered and said.since_ms <= lost_period(losses).since_ms
         references = [payment.reference for payment in self._export.payments if payment.step]
-        operator.list_lost_orders(references, complete=is_complete, who=who, reason=reason)
+        keys = [UNNAMED_CHILDREN] if review.comparison.has_unnamed_children else []
+        operator.list_lost_orders(
+            references, keys=keys, complete=is_complete, who=who, reason=reason
+        )
 
     def answer(
         self,

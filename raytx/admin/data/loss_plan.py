@@ -259,7 +259,7 @@ class _Judge:
     def _unserved(self, work: DoubtfulWork, payments: Sequence[Payment]) -> Item:
         begun = work.stored.begun
         family = family_of(begun.identity)
-        if not work.step and self._may_own_stray(work):
+        if not work.step and self._may_own_stray(work, payments):
             reason = "a payment that no transaction has may be its own, under another reference"
             return Item(_with_other_keys(work), LossAnswer.UNKNOWN, payments, reason=reason)
         if not work.providers and (self._strays[family] or work.committed_in):
@@ -267,12 +267,14 @@ class _Judge:
         is_run = isinstance(begun.origin, Tick) and not (work.step or work.exposure.is_asleep)
         return Item(work, LossAnswer.RUN_LAST if is_run else LossAnswer.NOT_SERVED, payments)
 
-    def _may_own_stray(self, work: DoubtfulWork) -> bool:
-        """A redrive has other references. Before format 32, so had another parent's child."""
+    def _may_own_stray(self, work: DoubtfulWork, payments: Sequence[Payment]) -> bool:
+        """A redrive has other references. Before format 32, so had a child's lost run."""
         begun = work.stored.begun
         services = self._paid_strays[family_of(begun.identity)].copy()
         services |= self._paid_strays[family_of(base_identity(begun))]
-        if _is_new_child(work) and self._comparison.predates_keyed_children:
+        # A row with its own reference shows that a caller submitted its lost run too.
+        may_be_child = _is_new_child(work) or (begun.is_resubmitted and not payments)
+        if may_be_child and self._comparison.has_unnamed_children:
             services |= self._services_of_paid_strays
         return not services.isdisjoint(work.providers or ())
 

@@ -70,9 +70,10 @@ class PaymentComparison(NamedTuple):
     # The strays whose money has moved, and whose transactions may yet be started.
     awaited: list[Payment]
     by_hand: list[ManualEntry]
-    # When the lost window began, and whether its references may lack the marks of children's keys.
+    # When the lost window began.
     lost_ms: int
-    predates_keyed_children: bool
+    # Whether a paid stray may be that of a child whose reference lacks the mark of its key.
+    has_unnamed_children: bool
 
 
 class ProviderSteps:
@@ -156,8 +157,9 @@ class PaymentMatcher:
         by_hand = [ManualEntry(_kind_of_loss(log, name), own) for name, own in lost.items()]
         by_hand += self._ended_orders(log, by_transaction)
         is_earlier = log.keyed_children_ms is None or self._lost_ms < log.keyed_children_ms
+        has_paid = any(self._steps.state_of(payment) in _STANDING for payment in strays)
         return PaymentComparison(
-            by_transaction, strays, awaited, by_hand, self._lost_ms, is_earlier
+            by_transaction, strays, awaited, by_hand, self._lost_ms, is_earlier and has_paid
         )
 
     def _note_owner(self, begun: Begun, deployment: str) -> None:

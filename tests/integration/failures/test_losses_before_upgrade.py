@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from integration.billing import billing  # noqa: F401 - a fixture
+from integration.billing import billing, keys  # noqa: F401 - a fixture
 from integration.recovery_rig import await_committed, await_parked, recovery  # noqa: F401
-from polling import WAIT_S
+from polling import WAIT_S, until
 from tests.earlier_releases import source_of
 
 # ruff: noqa: F811 - the tests take the fixtures
@@ -85,6 +85,39 @@ def test_a_child_of_another_parent_is_unclear_until_the_payment_has_an_owner(rec
         recovery.reconcile("--caught-up", "--same-requests")
         await_committed(client, "bill/ann", "bill/bob")
     assert recovery.paid() == {"ann": 1, "bob": 1}
+
+
+def test_a_submitted_order_is_unclear_while_it_may_be_a_lost_child(recovery, release):
+    lose_work(recovery, release)
+    with recovery.start() as client:
+        recovery.reconcile()
+        client.submit("bill", recovery.input(name="ann"), key="bill/ann")
+        until(lambda: keys(client, parked=True) or keys(client, state="committed"))
+        found = recovery.reconcile("--caught-up")
+    assert recovery.paid() == {"ann": 1}
+    assert [one["key"] for one in found["questions"]] == ["bill/ann"]
+
+
+def test_a_submitted_order_continues_once_every_payment_has_an_owner(recovery, release):
+    lose_work(recovery, release)
+    with recovery.start() as client:
+        recovery.reconcile()
+        client.submit("bill", recovery.input(name="bob"), key="bob")
+        recovery.deliver(client, "first", "ann")
+        await_parked(client, "bill/ann", "bob")
+        recovery.reconcile("--caught-up")
+        assert recovery.reconcile("--caught-up", "--same-requests", "--close")["closed"]
+        await_committed(client, "bill/ann", "bob")
+        recovery.bill(client, "eve")
+    assert recovery.paid() == {"ann": 1, "bob": 1, "eve": 1}
+
+
+def test_new_orders_run_at_once_if_no_payment_was_lost(recovery, release):
+    lose_work(recovery, release)
+    (recovery.books / min(recovery.payments())).unlink()
+    with recovery.start() as client:
+        recovery.reconcile()
+        recovery.bill(client, "bob")
 
 
 def test_a_payment_may_be_older_than_the_backup_if_that_release_has_expired_keys(recovery, release):
