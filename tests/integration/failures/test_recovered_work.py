@@ -3,7 +3,7 @@
 import pytest
 
 from integration.billing import billing, keys  # noqa: F401 - a fixture
-from integration.recovery_app import approved
+from integration.recovery_app import Cards, approved
 from integration.recovery_rig import await_committed, await_parked, recovery  # noqa: F401
 from polling import WAIT_S, until
 from raytx import TransactionQuery
@@ -11,6 +11,13 @@ from raytx import TransactionQuery
 # ruff: noqa: F811 - the tests take the fixtures
 
 ON_SQLITE = pytest.mark.parametrize("billing", ["sqlite"], indirect=True)
+RATE_LIMIT = Cards.rate_limit
+
+
+@pytest.fixture(autouse=True)
+def _no_rate_limit(monkeypatch):
+    """The tests about queues set the limit again for the recovery. Elsewhere it only takes time."""
+    monkeypatch.setattr(Cards, "rate_limit", None)
 
 
 def lose_child(recovery, **how):
@@ -134,7 +141,7 @@ def test_orders_that_have_expired_before_the_backup_are_not_listed(recovery):
     [("bill_quickly", False), ("bill_quickly", True), ("bill_in_turn", True)],
 )
 @ON_SQLITE
-def test_paid_work_outwaits_its_deadline_in_a_queue(recovery, flow, is_submitted):
+def test_paid_work_outwaits_its_deadline_in_a_queue(recovery, monkeypatch, flow, is_submitted):
     names = [f"n{number}" for number in range(18)]
     backup = recovery.back_up_empty()
     with recovery.start() as client:
@@ -146,6 +153,7 @@ def test_paid_work_outwaits_its_deadline_in_a_queue(recovery, flow, is_submitted
         until(lambda: len(keys(client, state="committed", flow=flow)), len(names))
         expected = keys(client, flow=flow)
     recovery.billing.restore(backup)
+    monkeypatch.setattr(Cards, "rate_limit", RATE_LIMIT)
     with recovery.start() as client:
         recovery.reconcile()
         if is_submitted:
@@ -180,6 +188,7 @@ def start_batch_again(recovery, client, flow, names):
 def test_paid_work_outwaits_the_limit_on_locks_in_a_queue(recovery, monkeypatch):
     names = [f"n{number}" for number in range(18)]
     lose_batch(recovery, "book_and_bill", names)
+    monkeypatch.setattr(Cards, "rate_limit", RATE_LIMIT)
     with recovery.start() as client:
         start_batch_again(recovery, client, "book_and_bill", names)
         monkeypatch.setattr("raytx.orchestrator.core.state.execution.LOCK_MS_MAX", 1_000)
