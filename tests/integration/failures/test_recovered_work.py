@@ -119,7 +119,8 @@ def test_after_the_close_no_parent_starts_a_lost_child(recovery):
     assert recovery.paid() == {"ann": 1, "bob": 1}
 
 
-def test_orders_that_have_expired_before_the_backup_are_not_listed(recovery):
+def test_orders_that_have_expired_before_the_backup_are_not_listed(recovery, monkeypatch):
+    monkeypatch.setattr("raytx.orchestrator.transaction_log.actor.PURGE_EVERY_S", 0.1)
     with recovery.start(retention_ms=1_000) as client:
         recovery.bill(client, "ordered")
         recovery.deliver(client, "parcel", "started")
