@@ -11,6 +11,7 @@ from raytx.orchestrator.core.policy import calls, parking
 from raytx.orchestrator.core.policy.verdicts import RuleName, StopReplacing
 from raytx.orchestrator.core.recovery import lost_flows
 from raytx.shared_policy import call_budget
+from raytx.testing import Options
 from simulation import invoices, popular_rows, purchases
 from simulation.planted import begun_apart
 
@@ -30,11 +31,6 @@ def never_replace(call, step):
 # Each bug's first seed only shortens the search.
 BUGS = {
     "keep changing while it calls": (popular_rows, _NEVER_ALONE, 16),
-    "a simulated transient failure": (
-        invoices,
-        patch.object(parking, "_since_replacement_ms", lambda *_: 0),
-        101_847,
-    ),
     "not at rest": (invoices, patch.object(calls, "on_stale_saga_step", never_replace), 0),
     "booked with another request": (purchases, _ALWAYS_CERTAIN, 10),
 }
@@ -55,6 +51,21 @@ def test_a_missing_count_of_serialization_failures_is_found() -> None:
     uncounted = patch.object(call_budget, "_stale_at", lambda _: "")
     with patch.object(RerunLines, "admit", lambda *_: False):
         check_that_search_finds("serialization failures alone", popular_rows, uncounted, 44)
+
+
+def test_a_long_pause_for_retries_that_replace_nothing_is_found() -> None:
+    """Only about one random mixture in 2,000 shows this, so the search keeps to such a mixture."""
+    outage = {"call_outage_ms": 15_000, "transient": 0.5, "restore_after_ms": 60_000}
+    messages = {"lose": 0.1, "delay_ms": 300, "late_ms": 12_000, "hang": 0.1, "strikes": 0.2}
+    work = {"mix": 0.5, "signal": 1.0, "delays": 0.5, "random_limits": 0.5, "inline": 0.5}
+    cluster = {"reshard": True, "handover": True, "followers": 2, "overtime_ms": 60_000}
+    options = Options(transactions=3, phase_ms=1_500, **outage, **messages, **work, **cluster)
+    simulator = invoices.simulator()
+    with patch.object(parking, "_since_replacement_ms", lambda *_: 0):
+        runs = (simulator.run(seed, options) for seed in range(SEEDS_MAX))
+        run = next(run for run in runs if run.violation)
+    assert "a simulated transient failure" in run.violation.text
+    assert simulator.run(run.seed, options).violation is None
 
 
 def check_that_search_finds(sign, workload, bug, first_seed) -> None:

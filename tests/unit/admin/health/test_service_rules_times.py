@@ -45,3 +45,9 @@ def test_an_outage_lasts_from_the_first_failure_after_a_success_or_a_long_gap() 
     assert breaker.failing_since_ms == 21_000
     breaker.on_not_serving("a", "down", 22_000 + OUTAGE_GAP_MS)
     assert breaker.failing_since_ms == 22_000 + OUTAGE_GAP_MS
+
+
+def test_a_freeze_is_over_once_its_actor_has_been_replaced() -> None:
+    report = FaultReport(TimedFault("f", "log", FaultKind.FREEZE), 8_000, strikes=1)
+    log = ActorStatus(name="log", state="serving", timed_faults=[report])
+    assert list(timed_faults(Observed(actors=[log], now_ms=NOW_MS))) == []
