@@ -20,7 +20,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from raytx.errors import invalid_input
+from raytx.errors import RefusedForNowError, invalid_input
 from raytx.limits import has_control_characters
 from raytx.web_safety.hosts import WRONG_HOST, is_own_host
 from raytx.web_safety.pages import HEADERS
@@ -173,7 +173,7 @@ class Guard:
         path = request.scope["path"]
         if path.startswith(STATIC_PREFIX):
             return None
-        request.state.token_digest = self._access.token_digest()
+        request.state.token_digest = self._token_digest()
         if not self._has_session(request):
             if request.method == "GET" and request.headers.get("sec-fetch-site") == "cross-site":
                 # The browser may still have a session, because it omits a SameSite=Strict cookie
@@ -194,6 +194,13 @@ class Guard:
             raise RequestRefused(401, "You are not logged in.", "Log in, then try again.")
         here = path + (f"?{request.url.query}" if request.url.query else "")
         return RedirectResponse(f"{LOGIN_PATH}?next={quote(here, safe='')}", 303)
+
+    def _token_digest(self) -> str:
+        try:
+            return self._access.token_digest()
+        except RefusedForNowError:
+            remedy = "Nothing was done. Reload this page; if the problem persists, check the file."
+            raise RequestRefused(503, "The console cannot read its token's file.", remedy) from None
 
     def _has_session(self, request: Request) -> bool:
         session = request.session

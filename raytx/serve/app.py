@@ -316,7 +316,11 @@ class HttpApi:
 
     def _docs_route(self, path: str, page: Callable[[Request], Awaitable[Response]]) -> Route:
         async def answer(request: Request) -> Response:
-            if self._access.may_read_docs(request):
+            try:
+                may_read = self._access.may_read_docs(request)
+            except RaytxError as error:
+                return answer_to(error)
+            if may_read:
                 return await page(request)
             detail = "send Authorization: Bearer TOKEN, or enter the token as a browser's password"
             challenge = {"www-authenticate": 'Basic realm="The password is the token"'}

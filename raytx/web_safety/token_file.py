@@ -8,12 +8,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raytx.errors import DefiniteError, ErrorCode
+from raytx.errors import DefiniteError, ErrorCode, RefusedForNowError
 from raytx.values.text_files import UnreadableFileError, read_text
 
 CONSOLE_TOKEN_FILE: Final = "console.token"  # noqa: S105 - a name
 API_TOKEN_FILE: Final = "api.token"  # noqa: S105 - a name
 _TOKEN_BYTES: Final = 32
+_RETRY_AFTER_MS: Final = 1_000
 _RENEW: Final = "delete the file, and start the server again to get a new token"
 
 
@@ -45,15 +46,23 @@ class AccessToken:
 
     @property
     def text(self) -> str:
-        """The token that is valid now, or "" if there is none."""
+        """The token that is valid now, or "" if there is none.
+
+        Raises:
+            RefusedForNowError: E_UNAVAILABLE if the file cannot be read, which revokes nothing.
+        """
         known = self._known
         try:
             status = self.path.stat()
             if _version_of(status) != known.version:
                 known = self._read(status)
                 self._known = known
-        except OSError, UnreadableFileError, DefiniteError:
+        except FileNotFoundError, DefiniteError:
             return ""
+        except OSError, UnreadableFileError:
+            # The caller has not been authenticated, so the message names no path.
+            problem = "the server cannot read its token's file"
+            raise RefusedForNowError(ErrorCode.UNAVAILABLE, problem, _RETRY_AFTER_MS) from None
         return known.text
 
     def matches(self, text: str) -> bool:

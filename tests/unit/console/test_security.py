@@ -14,6 +14,7 @@ from raytx.storage.data_directory import DataDirectory
 from raytx.web_safety.pages import HEADERS
 from raytx.web_safety.token_file import AccessToken
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
+from unit.unreadable_files import unreadable
 
 NEW_ACT = f"/acts/new?act=retry&id={transaction_id(2)}"
 
@@ -267,6 +268,16 @@ def test_a_wrong_login_is_refused(guarded, who, token, status):
 )
 def test_a_login_redirects_to_this_console_only(guarded, back):
     assert log_in(guarded, back=back)[1].headers["location"] == "/"
+
+
+@pytest.mark.parametrize("failing", ["stat", "open"])
+def test_a_login_outlasts_a_failed_read_of_the_token(guarded, failing):
+    browser, _ = log_in(guarded)
+    with unreadable(guarded.access.token.path, failing):
+        refused = browser.get("/parked")
+    assert browser.get("/parked").status_code == 200
+    assert refused.status_code == 503
+    assert str(guarded.directory.path) not in refused.text
 
 
 def test_sessions_expire_even_while_they_are_in_use(guarded, monkeypatch):

@@ -6,6 +6,7 @@ import base64
 import hmac
 from types import SimpleNamespace
 
+import httpx2
 import pytest
 
 from raytx import DefiniteError
@@ -13,9 +14,11 @@ from raytx.rpc.http_connections import Signer
 from raytx.serve import Token, create_app
 from raytx.serve.tokens import read_tokens
 from raytx.serve.webhooks import _signers
+from raytx.web_safety.token_file import AccessToken
 from unit.client.market import app
 from unit.serve.api import ID, caller
 from unit.serve.served_market import BALANCE, BY_KEY, KEY, PLACE, TRANSFER, YES, market  # noqa: F401
+from unit.unreadable_files import unreadable
 
 SECRET = "s" * 32
 NEWER = "n" * 32
@@ -51,6 +54,22 @@ async def test_a_token_that_may_only_submit_gets_403_on_every_other_route(as_tok
     assert statuses.pop("/v1/flows/place/starts") == (400, "E_INVALID_INPUT")
     assert len(statuses) == 16
     assert set(statuses.values()) == {(403, "E_FORBIDDEN")}
+
+
+@pytest.mark.parametrize("failing", ["stat", "open"])
+@pytest.mark.parametrize("path", ["/v1/transactions/search", "/openapi.json"])
+async def test_a_failed_read_of_the_token_asks_for_a_retry(client, tmp_path, failing, path) -> None:
+    token = AccessToken(tmp_path / "api.token")
+    api = create_app(client, token=token.text)
+    api.state.follow_token(token)
+    headers = {"Authorization": f"Bearer {token.text}"}
+    async with httpx2.AsyncClient(transport=httpx2.ASGITransport(api), headers=headers) as http:
+        with unreadable(token.path, failing):
+            refused = await http.get(f"http://localhost{path}")
+        assert (refused.status_code, refused.json()["code"]) == (503, "E_UNAVAILABLE")
+        assert "retry-after" in refused.headers
+        assert str(tmp_path) not in refused.text
+        assert (await http.get(f"http://localhost{path}")).status_code != 401
 
 
 async def test_both_secrets_of_a_token_work_and_a_single_token_has_every_right(as_token) -> None:
