@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import batched
 from typing import Final
 
@@ -113,7 +113,7 @@ def _view(log: LogReader, state: BatchChildren) -> BatchView:
     batch = state.logged.batch
     progress = state.progress()
     aborted = [batch.keys[position] for position, code in sorted(state.outcomes.items()) if code]
-    children = _present_children(log, state.logged)
+    children = _notable_children(log, state, aborted)
     return BatchView(
         transaction=state.logged.stored.begun.transaction,
         key=redact(batch.key),
@@ -134,11 +134,25 @@ def _view(log: LogReader, state: BatchChildren) -> BatchView:
     )
 
 
-def _present_children(log: LogReader, logged: LoggedBatch) -> dict[str, TransactionSummary]:
-    """Return the transactions that the filter `batch` selects, by key, in the batch's order."""
+def _notable_children(
+    log: LogReader, state: BatchChildren, aborted: Sequence[str]
+) -> dict[str, TransactionSummary]:
+    """Return the children that are open or have ever aborted, by key, in the batch's order."""
+    batch = state.logged.batch
+    found = {child.key: child for child in state.open}
+    # A batch counts a commit even if its after-commit steps still wait in a backlog.
+    unsettled = log.committing_keys(batch.flow).intersection(batch.keys).union(aborted)
+    found |= _children_with(log, state.logged, unsettled.difference(found))
+    return {key: found[key] for key in batch.keys if key in found}
+
+
+def _children_with(
+    log: LogReader, logged: LoggedBatch, wanted: Iterable[str]
+) -> dict[str, TransactionSummary]:
+    """Return the transactions with these keys that the filter `batch` selects, by key."""
     own = set(logged.own_keys)
     found = {}
-    for keys in batched(logged.batch.keys, _LOADED_AT_ONCE, strict=False):
+    for keys in batched(wanted, _LOADED_AT_ONCE, strict=False):
         bound = log.bound_to(keys)
         summaries = log.summaries(list(bound.values()))
         for key in filter(bound.__contains__, keys):
