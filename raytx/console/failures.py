@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.message_details import Raised, exception_in
@@ -22,6 +25,8 @@ from raytx.wire.records import Parked
 
 # The number of transactions that each search reads first. `older_aborts` finds any others.
 READ_MAX: Final = 200
+# The most searches for the causes that too many newer aborts would hide.
+PROBES_MAX: Final = 50
 # An abort is recent if it happened at most this long before the newest failure.
 RECENT_MS: Final = 24 * 3_600_000
 # For this long after a bug, the overview's headline does not say that all is well.
@@ -62,11 +67,13 @@ class FailureGroup(NamedTuple):
 class RecentFailures(NamedTuple):
     """Redacted groups: bugs, then parked work, outages and business, each newest first.
 
-    They count all parked work, and the aborts since `since_ms`.
+    They count all parked work, and the aborts since `since_ms`. If there were too many to read, a
+    cause may be missing if all of its transactions began by `cut_ms`.
     """
 
     groups: list[FailureGroup]
     since_ms: int = 0
+    cut_ms: int = 0
 
 
 def recent_failures(log: LogReader) -> RecentFailures:
@@ -87,6 +94,8 @@ def recent_failures(log: LogReader) -> RecentFailures:
     }
     cuts_ms = {selected.only: one.cut_ms for selected, one in older.items()}
     found = [txn for one in older.values() for txn in one.found] + first
+    for query in islice(_probes(log, cuts_ms, found), PROBES_MAX):
+        found += log.find(replace(query, since_ms=max(since_ms, 0)))
     by_cause: defaultdict[Cause, dict[str, Failure]] = defaultdict(dict)
     for cause, failure in _by_order(log, _without_redriven(log, found)):
         if cause.is_parked or failure.at_ms >= since_ms:
@@ -97,7 +106,7 @@ def recent_failures(log: LogReader) -> RecentFailures:
         if cause.is_parked:
             cut_ms = parked[-1].began_ms if len(parked) == READ_MAX else 0
         groups.append(_group(cause, members.values(), cut_ms))
-    return RecentFailures(sorted(groups, key=_urgency), since_ms)
+    return RecentFailures(sorted(groups, key=_urgency), since_ms, max(cuts_ms.values(), default=0))
 
 
 def fresh_bugs(groups: list[FailureGroup], now_ms: int) -> int:
@@ -113,6 +122,25 @@ def raised_in(code: str, message: str) -> Raised:
 
 def _newest(log: LogReader, **filters: Any) -> list[TransactionSummary]:
     return log.find(TransactionQuery(**filters, limit=READ_MAX))
+
+
+def _probes(
+    log: LogReader, cuts_ms: Mapping[str, int], found: Sequence[TransactionSummary]
+) -> Iterator[TransactionQuery]:
+    """Yield a search for one abort of each flow, service or refusal that a cut may have hidden."""
+    for code, cut_ms in cuts_ms.items():
+        if not cut_ms:
+            continue
+        hidden = TransactionQuery(state="aborted", parked=False, until_ms=cut_ms, limit=1)
+        if not code:
+            unseen = set(log.names("code")).difference(txn.code for txn in found)
+            yield from (replace(hidden, code=name) for name in sorted(unseen))
+            continue
+        seen = [txn for txn in found if txn.code == code]
+        services = set(log.names("service")).difference(txn.service for txn in seen)
+        flows = set(log.names("saga")).difference(txn.flow for txn in seen)
+        yield from (replace(hidden, code=code, service=name) for name in sorted(services))
+        yield from (replace(hidden, code=code, flow=name) for name in sorted(flows))
 
 
 def _without_redriven(log: LogReader, found: list[TransactionSummary]) -> list[TransactionSummary]:

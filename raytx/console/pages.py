@@ -220,6 +220,7 @@ def overview(site: Site, request: Request) -> Response:
         is_readable=not observed.unreadable,
         failures=failures.groups,
         failures_since_ms=failures.since_ms,
+        failures_cut_ms=failures.cut_ms,
         causes_max=CAUSES_SHOWN_MAX,
         sagas=flow_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
         subflows=site.queries.subflow_names(),

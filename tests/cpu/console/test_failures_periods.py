@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from urllib.parse import unquote
+
 import pytest
 
 from raytx.console import failures
@@ -10,7 +12,7 @@ from raytx.console.security import Access
 from raytx.definitions.settings import LogLevel
 from raytx.orchestrator.transaction_log import older_aborts
 from raytx.storage.data_directory import DataDirectory
-from raytx.telemetry.event_log import configure_logging, log_event
+from raytx.telemetry.event_log import configure_logging, iso, log_event
 from raytx.wire.records import Decided, Decision, Ended
 from unit.console.site import ConsoleSite, begun, transaction_id, write_log
 
@@ -49,6 +51,32 @@ def test_a_count_covers_exactly_its_period(directory, monkeypatch, runs_max, fou
         assert group.transactions == sum(at_ms > group.since_ms for at_ms in began_ms)
         assert bool(group.since_ms) == is_cut
         assert not group.may_have_more
+
+
+@pytest.mark.parametrize(
+    ("older", "newer"),
+    [
+        (("E_TIMEOUT", "payment", "checkout"), ("E_TIMEOUT", "inventory", "checkout")),
+        (("E_TIMEOUT", "payment", "refund"), ("E_TIMEOUT", "payment", "checkout")),
+        (("DECLINED", "payment", "checkout"), ("SOLD_OUT", "inventory", "checkout")),
+    ],
+)
+def test_a_flood_of_aborts_does_not_hide_an_older_cause(tmp_path, monkeypatch, older, newer):
+    monkeypatch.setattr(failures, "READ_MAX", 4)
+    monkeypatch.setattr(older_aborts, "RUN_ROWS", 7)
+    monkeypatch.setattr(older_aborts, "FOUND_MAX", 6)
+    records = []
+    for number, (code, service, flow) in enumerate([older] * 3 + [newer] * 30):
+        start = begun(number, flow)
+        decided = Decided(start.transaction, Decision.ABORT, start.began_ms, code, "", service)
+        records += [start, decided, Ended(start.transaction, start.began_ms)]
+    directory = DataDirectory(tmp_path / "data")
+    write_log(directory, records)
+    flood, hidden = Queries(directory, "raytx.actors.shop:app").failures().groups
+    assert (hidden.cause.code, hidden.cause.service, hidden.cause.saga) == older
+    assert hidden.may_have_more
+    page = ConsoleSite(directory, Access()).browser().get("/").text
+    assert f"until={iso(flood.since_ms)}" in unquote(page)
 
 
 def test_the_tries_before_a_restart_count_too(directory):
