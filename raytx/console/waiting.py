@@ -12,7 +12,7 @@ _DECIDING: Final = "its database commits last, and must first say whether it has
 
 
 class Waits(NamedTuple):
-    """`is_complete` is false unless all shards have answered, because only they know some waits."""
+    """`is_complete` is false unless all shards have reported the waits that only they know."""
 
     blocked: list[Blocked]
     # By service. Only the oldest of these transactions are in `blocked`.
@@ -49,5 +49,9 @@ def waits_of(statuses: Sequence[ActorStatus], backlog: Backlog, service: str = "
         locks=[one for one in lock_waiters(statuses) if is_wanted(one.service)],
         deferred={name: count for name, count in deferred if is_wanted(name.partition(".")[0])},
         parked=sum(count for (name, _), count in backlog.parked.items() if is_wanted(name)),
-        is_complete=bool(shards) and all(shard.state == "serving" for shard in shards),
+        is_complete=bool(shards) and all(map(_reports_waits, shards)),
     )
+
+
+def _reports_waits(shard: ActorStatus) -> bool:
+    return shard.state == "serving" and shard.blocked is not None

@@ -240,7 +240,8 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     # By error code.
     refusals: dict[str, RefusedSubmits] = {}
     failing: list[FailingStep] = []
-    blocked: list[BlockedWork] = []
+    # None from any other actor, and from a release up to 0.13.0.
+    blocked: list[BlockedWork] | None = None
     # The rule that has paused or parked a transaction, by transaction.
     stopped_by: dict[str, str] = {}
     # The flows that wait for each service with `commits_last`.

@@ -40,7 +40,7 @@ def blocked_in(statuses: Sequence[ActorStatus]) -> list[Blocked]:
             one.transaction, one.step, work.service, one.attempts, work.code, redact(one.message)
         )
         for status in statuses
-        for work in status.blocked
+        for work in status.blocked or ()
         for one in work.oldest
     )
 
@@ -49,7 +49,7 @@ def blocked_counts(statuses: Sequence[ActorStatus], code: str | None = None) -> 
     """Count all the transactions that wait for each service, or only those with one code."""
     counts = Counter[str]()
     for status in statuses:
-        for work in status.blocked:
+        for work in status.blocked or ():
             if code in (None, work.code):
                 counts[work.service] += work.transactions
     return counts

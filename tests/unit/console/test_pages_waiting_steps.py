@@ -14,7 +14,15 @@ from raytx.orchestrator.transaction_log.queries import WaitingSteps
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.data_directory import DataDirectory
 from raytx.wire.records import Decided, Decision, Parked
-from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, begun, transaction_id, write_log
+from unit.console.site import (
+    BEGAN_MS,
+    HOSTILE,
+    ConsoleSite,
+    begun,
+    status_of,
+    transaction_id,
+    write_log,
+)
 
 REASON = f"a reviewer is asked {HOSTILE}"
 SINCE_MS = BEGAN_MS + 5
@@ -96,3 +104,14 @@ def test_the_console_shows_the_reason_as_text(directory, path):
     text = ConsoleSite(directory, Access()).browser().get(path).text
     assert "a reviewer is asked &lt;" in text
     assert "<script>alert" not in text
+
+
+@pytest.mark.parametrize(("reported", "is_known"), [({"blocked": []}, True), ({}, False)])
+def test_the_silence_of_an_older_shard_does_not_mean_that_nothing_waits(
+    directory, reported, is_known
+):
+    site = ConsoleSite(directory, Access())
+    site.link.attach(status_of("shard-0", "orchestrator", **reported))
+    page = site.browser().get("/waiting?service=payment").text
+    assert ("No transaction is waiting" in page) == is_known
+    assert ("4 open transactions" in page) != is_known
