@@ -5,13 +5,19 @@ from typing import Final
 
 from raytx.values.shell_words import shell_word
 
-_WITHOUT_DATA: Final = re.compile(r"`(raytx (?!test\b)[a-z]+(?:(?! --data)[^`])*)`")
+_COMMAND: Final = re.compile(r"`(raytx (?!test\b)[a-z][^`]*)`")
+_QUOTED: Final = re.compile("'[^']*'|\"[^\"]*\"")
 _FOR_TRANSACTION: Final = re.compile(r"`raytx (?:(show|retry|cancel) ID|(show))`")
 
 
 def with_data(text: str, data: object) -> str:
-    option = f" --data {shell_word(data)}"
-    return _WITHOUT_DATA.sub(lambda found: f"`{found[1]}{option}`", text)
+    """Add `--data` to each command that needs it and lacks it."""
+
+    def completed(found: re.Match[str]) -> str:
+        has_data = " --data" in _QUOTED.sub("", found[1])
+        return found[0] if has_data else f"`{found[1]} --data {shell_word(data)}`"
+
+    return _COMMAND.sub(completed, text)
 
 
 def with_transaction(text: str, transaction: str, step: str | None = None) -> str:

@@ -37,7 +37,6 @@ from raytx.wire.statuses import ActorStatus
 EXIT_BAD = 1
 EXIT_WRONG_USE = 2
 EXIT_UNREACHABLE = 3
-# Matches a command in a message, unless the command already has --data or does not need it.
 # Output to a pipe is wrapped only at this width, which exceeds that of any terminal.
 PIPE_WIDTH = 200
 # Narrow tables show only this many characters of an id. They encode the time and partition, which

@@ -98,4 +98,5 @@ def _filters_in(options: Sequence[str]) -> dict[str, str]:
             filters |= _SWITCHES[word]
         elif word != "--dry-run":
             return {}
-    return filters
+    # A page strips its filters, and would then select another code.
+    return filters if all(value == value.strip() for value in filters.values()) else {}
