@@ -21,7 +21,7 @@ from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS, check_include
 from raytx.wire.ids import ID_LENGTH, is_id
 
 RESULTS_MAX: Final = 100
-_ACT_NUMBER: Final = re.compile(r"[0-9]{1,18}")
+_NUMBER: Final = re.compile(r"[0-9]{1,18}")
 
 
 class RedriveForm(NamedTuple):
@@ -79,7 +79,10 @@ class RedrivePages:
         if "check" in request.state.form:
             return self._check_again(request)
         try:
-            results = self._redrive(form, who=operator_of(request), reason=reason_of(request))
+            who = operator_of(request)
+            reason = reason_of(request)
+            self._check_count(form, request.state.form.get("seen_count", ""), who)
+            results = self._redrive(form, who=who, reason=reason)
         except RaytxError as error:
             status = 400 if error.code == ErrorCode.INVALID_INPUT else 409
             return self.ask_again(request, describe_error(error), status)
@@ -96,6 +99,13 @@ class RedrivePages:
             )
         return self._render(request, 200, groups, ActionStatus.DONE, form=None, problem="")
 
+    def _check_count(self, form: RedriveForm, seen: str, who: str) -> None:
+        """The form excludes newer transactions, but an older one may have aborted meanwhile."""
+        if form.filters is None or not _NUMBER.fullmatch(seen):
+            return
+        if len(self._redrive(form, who=who, dry_run=True)) > int(seen):
+            raise invalid_input("more transactions match now, so check them and confirm again")
+
     def _check_again(self, request: Request) -> Response:
         """Repeat the dry run with the ticked cautions, and keep the reason."""
         typed = request.state.form.multi_items()
@@ -108,7 +118,7 @@ class RedrivePages:
     ) -> list[RedriveResult]:
         """Find what a first click, or a colleague, has redriven since the form was shown."""
         seen = request.state.form.get("seen_act", "")
-        if form.filters is None or not _ACT_NUMBER.fullmatch(seen):
+        if form.filters is None or not _NUMBER.fullmatch(seen):
             return []
         known = {result.transaction for result in results}
         found = self._site.queries.redriven_after(form.filters, int(seen))

@@ -69,6 +69,20 @@ def test_a_redrive_leaves_out_what_is_no_longer_ticked(page, desk):
     assert redriven_keys(desk) == ["started"]
 
 
+def test_a_redrive_asks_again_if_an_older_order_has_aborted_meanwhile(page, desk):
+    older = desk.start("older", waits=True)
+    until(lambda: desk.found("older").sleeping)
+    open_redrive(page, desk)
+    desk.operator.cancel([older], who="bob")
+    until(lambda: len(desk.find(state="aborted")), 3)
+    page.get_by_label("cancelled").check()
+    press(page, "Redrive")
+    assert redriven_keys(desk) == []
+    expect(page.get_by_role("alert")).to_contain_text("Nothing was done")
+    press(page, "Redrive")
+    assert redriven_keys(desk) == ["older", "started"]
+
+
 def test_enter_confirms_a_redrive(page, desk):
     open_redrive(page, desk)
     with page.expect_navigation():
