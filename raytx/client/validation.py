@@ -181,8 +181,8 @@ class ValidationQueue:
             answered, _ = await asyncio.wait(calls, timeout=SECOND_SHARD_S)
             if not answered and second is not first:
                 calls.append(asyncio.ensure_future(_answer_of(second, payload)))
-            for call in asyncio.as_completed(calls):
-                if answer := await call:
+            for finished in asyncio.as_completed(calls):
+                if answer := await finished:
                     return answer
             return calls[0].result()
         finally:
