@@ -12,11 +12,13 @@ from raytx.storage.data_directory import DataDirectory
 from raytx.telemetry.event_log import configure_logging, log_event
 from raytx.telemetry.metrics import MetricsSnapshot
 from raytx.wire.messages import ActKind
-from raytx.wire.records import Act
+from raytx.wire.records import Act, Decided, Decision, Parked
+from unit.console.page_text import read
 from unit.console.site import (
     BEGAN_MS,
     HOSTILE,
     ConsoleSite,
+    begun,
     shard_status,
     status_of,
     transaction_id,
@@ -458,6 +460,18 @@ def test_every_action_is_forwarded_to_the_operator_api(site, path, action, argum
     browser, answer = send(site, path, "  by\n hand ")
     assert site.link.requested == [(action, arguments | {"who": "console", "reason": "by hand"})]
     assert browser.get(answer.headers["location"]).status_code == 200
+
+
+@pytest.mark.parametrize("decision", [Decision.ABORT, Decision.COMMIT])
+def test_marking_a_step_as_done_means_undoing_it_only_after_an_abort(tmp_path, decision):
+    directory = DataDirectory(tmp_path / "data")
+    transaction = transaction_id(0)
+    parked = Parked(transaction, "receive", "E_SERVICE_ERROR", "down", BEGAN_MS + 9)
+    write_log(directory, [begun(0), Decided(transaction, decision, BEGAN_MS + 5), parked])
+    site = ConsoleSite(directory, Access())
+    text = read(site, f"/acts/new?act=resolve&id={transaction}&step=receive")
+    assert ("you have undone the step" in text) == (decision is Decision.ABORT)
+    assert ("you completed this step" in text) == (decision is Decision.COMMIT)
 
 
 @pytest.mark.parametrize("reason", ["", " \n", "x" * 501, "\x1b[2J", "\u202egnp.exe"])
