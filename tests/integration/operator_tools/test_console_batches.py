@@ -107,10 +107,21 @@ def test_the_cancel_of_unstarted_children_is_counted_and_recorded(page, market):
     click(page, "Cancel the open children…")
     expect(page.locator("main")).to_contain_text("4 open children, of which 4 have not started")
     confirm(page, "Cancel")
+    expect(page.locator("main .alert")).to_contain_text("4 of 4")
     click(page, "Back to the transaction")
     expect(page.get_by_role("row", name="cancel children by ada")).to_contain_text("wrong month")
     assert re.search("ada cancel_children .* wrong month", market.run("raytx acts"))
     assert len(market.find(batch="march", code="E_CANCELLED")) == 4
+
+
+def test_a_cancel_that_finds_only_decided_children_is_not_reported_as_done(page, market):
+    search_batch(page, market, parked=2)
+    click(page, "Cancel the open children…")
+    market.books.switch("broken", on=False)
+    market.run("raytx retry --batch march --parked --yes")
+    until(lambda: len(market.find(batch="march", state="committed")), 2)
+    confirm(page, "Cancel")
+    expect(page.locator("main .alert")).to_contain_text("No child was cancelled")
 
 
 def test_the_cancel_of_a_batch_has_one_true_description(page, market):
