@@ -135,7 +135,7 @@ class Story:
         self.confirm("Pause")
         (self.folder / "outage" / "down").unlink()
         self.page.goto("/")
-        self.says("cards is paused, so it is not being tried")
+        self.says("cards is paused, so it gets only commits and rollbacks")
         self.never_says("has been down|closes automatically")
         self.page.goto("/acts/new?act=resume&service=cards")
         self.confirm("Resume")

@@ -107,7 +107,7 @@ def breakers(observed: Observed) -> Iterator[Advice]:
 
 def _not_tried(service: str, report: BreakerReport) -> Advice:
     """A pause also stops the calls that would show that the service has recovered."""
-    what = f"{service} is paused, so it is not being tried"
+    what = f"{service} is paused, so it gets only commits and rollbacks"
     return warning(
         f"{what}; it was failing before ({report.last_error})",
         f"it may have recovered: `raytx resume --service {shell_word(service)}` tries it again",
