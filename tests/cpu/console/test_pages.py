@@ -334,6 +334,20 @@ def test_a_failed_handler_is_shown_with_its_traceback(tmp_path):
     assert "stock.py" not in browser.get(f"/transactions/{transaction_id(1)}").text
 
 
+def test_a_traceback_names_no_attempt_if_that_is_unknown(tmp_path):
+    directory = DataDirectory(tmp_path / "data")
+    write_log(directory, usual_records())
+    configure_logging("inventory", directory.path, LogLevel.INFO, stderr=False)
+    try:
+        where = {"transaction": transaction_id(2), "step": "receive"}
+        log_event("handler_failed", level="ERROR", **where, attempt=0, traceback="  f()\nOSError")
+    finally:
+        configure_logging("inventory", None, LogLevel.OFF, stderr=False)
+    text = read(ConsoleSite(directory, Access()), f"/transactions/{transaction_id(2)}")
+    assert "<strong>OSError</strong>" in text
+    assert "attempt 0" not in text
+
+
 @pytest.mark.parametrize(
     ("path", "status", "expected"),
     [
