@@ -334,6 +334,13 @@ def test_a_failed_handler_is_shown_with_its_traceback(tmp_path):
     assert "stock.py" not in browser.get(f"/transactions/{transaction_id(1)}").text
 
 
+def test_a_page_says_why_it_offers_no_redrive_during_the_rollback(site):
+    site.link.attach()
+    reason = "only once the rollback has finished"
+    assert reason in read(site, f"/transactions/{transaction_id(2)}")
+    assert reason not in read(site, f"/transactions/{transaction_id(0)}")
+
+
 def test_a_traceback_names_no_attempt_if_that_is_unknown(tmp_path):
     directory = DataDirectory(tmp_path / "data")
     write_log(directory, usual_records())
