@@ -569,7 +569,10 @@ def _headline(alerts: list[Alert], connection: ConnectionStatus, observed: Obser
     if connection.state in _ABSENCES:
         return _ABSENCES[connection.state]
     problems = sum(alert.severity != "info" for alert in alerts)
-    if flows := list(observation.aborting_flows(observed.actors, observed.now_ms)):
+    flows = list(observation.aborting_flows(observed.actors, observed.now_ms))
+    # During an outage, the refusals may be the only transactions that are still decided.
+    has_error = any(alert.severity == "bad" for alert in alerts)
+    if flows and not has_error:
         worst = max(flows, key=lambda flow: flow.aborted)
         more = f" ({problems} problems)" if problems > 1 else ""
         return f"Nearly all transactions of {worst.flow} abort: {redact(worst.code)}{more}"

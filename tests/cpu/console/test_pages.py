@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import html
 import re
+import time
 
 import pytest
 
@@ -332,6 +333,23 @@ def test_a_failed_handler_is_shown_with_its_traceback(tmp_path):
     assert re.findall(r"stock.py&#34;, line (\d+)", text) == ["23"]
     # This transaction has committed, so its page shows no traceback.
     assert "stock.py" not in browser.get(f"/transactions/{transaction_id(1)}").text
+
+
+@pytest.mark.parametrize("payment", ["serving", "unreachable"])
+def test_the_headline_does_not_blame_refusals_during_an_outage(tmp_path, payment):
+    directory = DataDirectory(tmp_path / "data")
+    write_log(directory, [])
+    site = ConsoleSite(directory, Access())
+    now_ms = time.time_ns() // 1_000_000
+    refusals = {"place_order": [[now_ms, "OUT_OF_STOCK", transaction_id(0)]] * 10}
+    site.link.attach(
+        status_of("log", "log"),
+        status_of("service-payment", state=payment),
+        status_of("shard-0", "orchestrator", recent_decisions=refusals),
+        at_ms=now_ms,
+    )
+    headline = re.search(r"<h1.*</h1>", read(site, "/"))[0]
+    assert ("OUT_OF_STOCK" in headline) == (payment == "serving")
 
 
 def test_a_page_says_why_it_offers_no_redrive_during_the_rollback(site):
