@@ -150,6 +150,8 @@ class Begun(Wire, frozen=True, tag="begun"):
     @property
     def receipt_identity(self) -> str:
         """The order's name in the receipts that release 0.3.0 wrote; see `receipt_names`."""
+        if isinstance(self.origin, Parent) and self.origin.former_identity:
+            return self.origin.former_identity
         origin = self.origin and self.origin.identity
         return origin or receipt_prefix(self.key) + self.fingerprint[:16].hex()
 

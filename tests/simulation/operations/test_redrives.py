@@ -130,8 +130,9 @@ def test_generated_schedules_find_a_planted_bug(bug: str, monkeypatch) -> None:
     options = Options(transactions=4, decline=0.3, redrive=1.0, delay_ms=30, ticks=False)
     with BUGS[bug].applied():
         runs = (generated.simulator().run(seed, options) for seed in range(200))
-        found = next(run.violation for run in runs if run.violation)
-    assert ("a cancel was confirmed" if "cancel" in bug else "attempts") in found[1]
+        # A key that moves twice may also revive a cancelled attempt, which another check reports.
+        sign = "a cancel was confirmed" if "cancel" in bug else "attempts"
+        assert any(run.violation and sign in run.violation.text for run in runs)
 
 
 def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost() -> None:
