@@ -152,11 +152,15 @@ class Deployment:
     @property
     def app(self) -> App:
         """The app, for tools that need its code. It is imported if this process lacks it."""
-        return self._app or self._import_app()
+        return self.import_app()
 
     @app.setter
     def app(self, app: App) -> None:
         self._app = app
+
+    def import_app(self) -> App:
+        """Import the deployed app unless this process has it, or raise E_CONFIG."""
+        return self._app or self._import_app()
 
     def own_app(self) -> App | None:
         """Return the app if the program has named it, or has imported the deployed module."""
@@ -372,8 +376,9 @@ class Deployment:
 def attach(data_dir: Path | str, app_path: str | None = None) -> Deployment:
     """Find the deployment on a data directory. If it is still starting, wait for it.
 
-    Attaching does not keep an embedded deployment alive. The app comes from the deployed copy,
-    unless this process has already imported it, or `app_path` names another module.
+    Attaching does not keep an embedded deployment alive. The app is imported when it is first used.
+    It comes from the deployed copy, unless this process has already imported it, or `app_path`
+    names another module.
 
     Raises:
         DefiniteError: E_DATA_DIR; E_CONFIG if another version of raytx, or another app, runs on
@@ -383,10 +388,7 @@ def attach(data_dir: Path | str, app_path: str | None = None) -> Deployment:
     place = place_at(data_dir)
     wait_for_deployment(place)
     prefer_deployed_code(place, app_path or "")
-    record = _reachable(place)
-    if app_path:
-        return _joined(place, record, app_path, None, used=False)
-    return Deployment(place, record, import_deployed(place, record, record.app))
+    return _joined(place, _reachable(place), app_path, None, used=False)
 
 
 def attach_or_start(

@@ -155,18 +155,15 @@ def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("begun", "orders"),
-    [
-        # Only payouts, whose first stage is a charge.
-        ("shared", {"transactions": 3, "mix": 1.0, "first_example": 17, "decline": 0.7}),
-        ("apart", {"transactions": 4, "decline": 0.4}),
-    ],
-)
-def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted(begun, orders) -> None:
+# The first seed only shortens the search.
+@pytest.mark.parametrize(("begun", "first_seed"), [("shared", 0), ("apart", 102)])
+def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted(begun, first_seed) -> None:
+    # Only payouts, whose first stage is a charge.
+    orders = {"transactions": 3, "mix": 1.0, "first_example": 17, "decline": 0.7}
     where = "raytx.orchestrator.transaction_log.append:AppendGroup._redrive"
     options = Options(**orders, redrive=1.0, restore_after_ms=2 * DAY_MS)
     with BEGUN_WRITES[begun](), Edit(where, "self._loss.is_in_doubt(old.begun)", "False").applied():
-        runs = (purchases.simulator().run(seed, options) for seed in range(300))
+        seeds = range(first_seed, first_seed + 1_000)
+        runs = (purchases.simulator().run(seed, options) for seed in seeds)
         found = next(run.violation for run in runs if run.violation)
     assert "after a restore" in found[1]
