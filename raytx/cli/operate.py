@@ -101,7 +101,7 @@ class Acting:
 
     @contextmanager
     def operator(self) -> Iterator[Operator]:
-        with open_client(self.data, needs_app=False) as client:
+        with open_client(self.data) as client:
             yield Operator(client, self.timeout)
 
 

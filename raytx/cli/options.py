@@ -259,16 +259,13 @@ def app_to_run(data: Path, chosen: str | None, folder: Path = Path()) -> str | N
     raise unnamed_app_error(record, "--app {}")
 
 
-def open_client(data: Path, app_path: str | None = None, *, needs_app: bool = True) -> Client:
+def open_client(data: Path, app_path: str | None = None) -> Client:
     """Connect to the running deployment; unlike `connect`, this never starts one."""
     # Commands that only read the databases need neither of these.
     from raytx.client.client import Client  # noqa: PLC0415
     from raytx.deploy.connection.attachment import attach  # noqa: PLC0415
 
-    deployment = attach(data, app_path)
-    if needs_app:
-        deployment.import_app()
-    return Client(deployment)
+    return Client(attach(data, app_path))
 
 
 def actor_statuses(data: Path, timeout_s: float | None) -> list[SentStatus]:

@@ -152,15 +152,11 @@ class Deployment:
     @property
     def app(self) -> App:
         """The app, for tools that need its code. It is imported if this process lacks it."""
-        return self.import_app()
+        return self._app or self._import_app()
 
     @app.setter
     def app(self, app: App) -> None:
         self._app = app
-
-    def import_app(self) -> App:
-        """Import the deployed app unless this process has it, or raise E_CONFIG."""
-        return self._app or self._import_app()
 
     def own_app(self) -> App | None:
         """Return the app if the program has named it, or has imported the deployed module."""

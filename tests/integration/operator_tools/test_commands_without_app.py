@@ -49,4 +49,4 @@ def test_an_operator_needs_no_secret_of_the_app(postgres_url, tmp_path, monkeypa
         shown = run("show", "one", "--json")
         assert json.loads(shown.stdout)["code"] == "FULL"
         assert "CLOUD_TOKEN" in shown.stderr
-        run("redrive", "one", "--reason", "fixed", "--yes")
+        run("redrive", "one", "--include", "submitted", "--reason", "fixed", "--yes")
