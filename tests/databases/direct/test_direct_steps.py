@@ -167,7 +167,8 @@ def test_a_step_that_waits_for_a_parked_one_keeps_no_other_order_out(rig, till, 
 
     rig.settings = Settings(open_transactions_max=1)
     till.hooks[line] = failing()
-    rig.submit(stuck, key="order")
+    # The client has room for only one request too, so that must have its answer first.
+    rig.submit(stuck, key="order").outcome(WAIT_S)
     ops.await_parking()
     assert rig.run(other).committed
 
