@@ -17,13 +17,10 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from distribution import (  # noqa: F401 - hooks
-    pytest_collection_modifyitems,
-    pytest_ignore_collect,
-    pytest_itemcollected,
-    pytest_xdist_auto_num_workers,
-)
+from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
+from integration.console_browser import browser_installed  # noqa: F401 - a fixture
 from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
+from needs import programs_noted, pytest_itemcollected, pytest_runtest_call, pytest_runtest_logstart  # noqa: F401 - a fixture and hooks
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
 from raytx.cli.output import Typed
 from raytx.client import copies
@@ -31,7 +28,6 @@ from raytx.definitions.settings import LogLevel
 from raytx.telemetry.event_log import configure_logging
 from simulation import engine  # noqa: F401 - turns on raytx's own checks
 from simulation.engine.failure_catalogue import FAILURES, Made, Marks
-from subjects import GATE, OTHERS
 from unit_guard import forbidden_calls, pytest_runtest_protocol, pytest_runtest_teardown  # noqa: F401 - a fixture and hooks
 
 
@@ -51,7 +47,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--marks", metavar="FILE", help="append which rows of the catalogue of failures occurred"
     )
-    parser.addoption("--subject", choices=[GATE, *OTHERS], help="run only this subject's tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:

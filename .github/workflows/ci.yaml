@@ -9,11 +9,11 @@ permissions:
   contents: read
 
 jobs:
-  subject:
+  part:
     strategy:
       fail-fast: false
       matrix:
-        subject: [gate, mysql, web, browser, queues, ray, chaos, loadgen, prepared, simulation, state, tools, stories]
+        part: [gate, servers, browser, ray, stories]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -28,15 +28,15 @@ jobs:
           path: ~/.cache/uv
           key: uv-${{ hashFiles('.ci/constraints.txt') }}
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run ${{ matrix.subject }}
+      - run: .ci/run ${{ matrix.part }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: test-reports-${{ matrix.subject }}
+          name: test-reports-${{ matrix.part }}
           path: build/reports
 
   catalogue:
-    needs: subject
+    needs: part
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:

@@ -12,6 +12,7 @@ import pytest
 from conformance.engines import DAY_MS, START_MS, TEXTS, same
 from conformance.log_groups import CODES, SAGAS, STEPS, id_of, run_log
 from conformance.service_rounds import run_service
+from needs import on_postgres
 from raytx.actors.runtime.steps.ledger import RowState
 from raytx.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
@@ -21,13 +22,12 @@ from seeded.patching import Edit
 
 SEEDS = int(os.environ.get("CONFORMANCE_SEEDS", "1"))
 RUNS = [
-    (name, seed)
+    on_postgres(name, seed) if name == "postgres" else (name, seed)
     for name, share in (("memory", 4), ("sqlite", 3), ("postgres", 1))
     for seed in range(share * SEEDS)
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("name", "seed"), RUNS)
 def test_the_log_answers_like_its_model(engine, name, seed) -> None:
     seen = run_log(engine(name), seed).seen
@@ -39,7 +39,7 @@ def test_a_service_reads_its_own_commits(engine, name, seed) -> None:
     assert run_service(engine(name), seed).seen.keys() == {*RowState.__members__, "purged"}
 
 
-@pytest.mark.slow
+@pytest.mark.needs_postgres
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_log_readers_agree_across_engines(engine, seed) -> None:
     found = []
@@ -54,7 +54,7 @@ def test_log_readers_agree_across_engines(engine, seed) -> None:
 
 # Seed 5 produces two held steps of one transaction that were written out of order.
 @pytest.mark.parametrize("seed", range(5, 5 + SEEDS))
-@pytest.mark.parametrize("name", ["memory", "postgres"])
+@pytest.mark.parametrize("name", ["memory", on_postgres("postgres")])
 def test_service_replies_and_readers_agree_across_engines(engine, name, seed) -> None:
     found = []
     for one in map(engine, (name, "sqlite")):

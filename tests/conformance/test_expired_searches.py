@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from conformance.counted_logs import new_place
 from conformance.flow_log import FlowLog, flow_begun, wait
+from needs import on_postgres
 from raytx.admin.health.abort_jumps import abort_jumps
 from raytx.console.failures import recent_failures
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
@@ -29,7 +30,7 @@ FRUITLESS = [
 ]
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", on_postgres("postgres")])
 def place(request):
     """Each sleeper shares its time bucket with a commit and an abort, which have expired."""
     data = request.getfixturevalue("tmp_path" if request.param == "sqlite" else "postgres_url")

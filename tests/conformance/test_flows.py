@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, step, wait
+from needs import on_postgres
 from raytx.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.transaction_log.append import EVENTS_MAX
 from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
@@ -21,7 +22,7 @@ from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW,
 LATER = NOW + 10 * DAY
 
 
-@pytest.fixture(params=["memory", "sqlite", "postgres"])
+@pytest.fixture(params=["memory", "sqlite", on_postgres("postgres")])
 def log(request, engine):
     one = engine(request.param)
     found = FlowLog(lambda _: one.open_log())

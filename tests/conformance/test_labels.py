@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from conformance.flow_log import FlowLog, flow_begun, wait
+from needs import on_postgres
 from raytx import DefiniteError, TransactionQuery
 from raytx.wire.records import Ended
 from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided
@@ -16,7 +17,7 @@ from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW,
 AWKWARD = ("ann", "Ann", "' OR 1=1 --", "?%s", "", "🛒")
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", on_postgres("postgres")])
 def log(request, engine):
     one = engine(request.param)
     found = FlowLog(lambda _: one.open_log())

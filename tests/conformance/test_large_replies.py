@@ -11,6 +11,7 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, wait
+from needs import on_postgres
 from raytx.definitions.settings import Settings
 from raytx.errors import IndefiniteError
 from raytx.orchestrator.shard.log_append import Appender
@@ -31,7 +32,7 @@ def small_replies(monkeypatch):
         monkeypatch.setattr(module, "REPLY_BYTES_MAX", BYTES_MAX)
 
 
-@pytest.fixture(params=["memory", "sqlite", "postgres"])
+@pytest.fixture(params=["memory", "sqlite", on_postgres("postgres")])
 def log(request, engine):
     one = engine(request.param)
     found = FlowLog(lambda _: one.open_log())

@@ -9,6 +9,7 @@ import pytest
 
 from conformance.counted_logs import CountedPostgres, CountedSqlite, new_place, rows_read
 from conformance.flow_log import FlowLog, event, flow_begun, step, wait
+from needs import on_postgres
 from raytx.admin.data.backup import back_up, loaded
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.contents import digest_of
@@ -31,7 +32,7 @@ from unit.orchestrator.transaction_log.log_bench import (
 SLEEPERS = int(os.environ.get("SLEEPERS", MANY_KEPT + 100))
 
 
-@pytest.mark.parametrize("name", ["sqlite", "postgres"])
+@pytest.mark.parametrize("name", ["sqlite", on_postgres("postgres")])
 def test_sleepers_do_not_slow_down_orders_or_restarts(name, request, monkeypatch) -> None:
     # Skip these two startup checks. Their cost is bounded, and equal for all sufficiently long
     # logs.
@@ -63,7 +64,7 @@ def test_sleepers_do_not_slow_down_orders_or_restarts(name, request, monkeypatch
     log.store.close()
 
 
-@pytest.mark.parametrize("name", ["sqlite", "postgres"])
+@pytest.mark.parametrize("name", ["sqlite", on_postgres("postgres")])
 def test_sleepers_are_counted_without_reading_them(name, request, monkeypatch) -> None:
     place = new_place(request.getfixturevalue("tmp_path" if name == "sqlite" else "postgres_url"))
     log = FlowLog(place.open_log)
@@ -130,7 +131,7 @@ def test_sleepers_and_lock_rows_survive_copies_and_backups(tmp_path, postgres_ur
         log.store.close()
 
 
-@pytest.mark.parametrize("name", ["sqlite", "postgres"])
+@pytest.mark.parametrize("name", ["sqlite", on_postgres("postgres")])
 def test_the_cost_of_a_page_depends_only_on_its_size(name, request) -> None:
     data = request.getfixturevalue("tmp_path" if name == "sqlite" else "postgres_url")
     ids = [make_id(NOW, 7, 1, number) for number in range(3_000)]

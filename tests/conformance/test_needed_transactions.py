@@ -6,6 +6,7 @@ import pytest
 
 from conformance.counted_logs import new_place
 from conformance.flow_log import FlowLog
+from needs import on_postgres
 from raytx.orchestrator.transaction_log.needed_transactions import NONE_NEEDED, Needed
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.wire.erasure import ForgetRequest, ForgetStatus
@@ -15,7 +16,7 @@ from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, decided
 LIMIT = 2
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", on_postgres("postgres")])
 def place(request):
     data = request.getfixturevalue("tmp_path" if request.param == "sqlite" else "postgres_url")
     return new_place(data)

@@ -8,10 +8,11 @@ from itertools import product
 import pytest
 
 from conformance.engines import START_MS, TEXTS
+from needs import on_postgres
 from raytx.storage.tables import OPEN_STATES, ServiceChanges, is_whole_lock, lock_row
 from raytx.wire.ids import make_id
 
-pytestmark = pytest.mark.parametrize("name", ["memory", "sqlite", "postgres"])
+pytestmark = pytest.mark.parametrize("name", ["memory", "sqlite", on_postgres("postgres")])
 IDS = [make_id(START_MS, 0, 1, number) for number in range(4)]
 # Includes characters on both sides of the surrogate range, and the highest code point.
 KEYS = [*TEXTS, "", "\ud7ff", "\ud7ffa", "\ue000", "a\U0010ffff", "a\U0010ffffb", "\U0010ffff", "b"]

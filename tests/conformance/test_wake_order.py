@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from conformance.counted_logs import CountedPostgres, CountedSqlite, new_place
 from conformance.flow_log import FlowLog, event, flow_begun, wait
+from needs import on_postgres
 from raytx.orchestrator.transaction_log import wake_order
 from raytx.wire.log_messages import DueRequest
 from raytx.wire.records import Woken
@@ -15,7 +16,7 @@ from unit.orchestrator.transaction_log.log_bench import NOW
 LATER = NOW + 500
 
 
-@pytest.fixture(params=["memory", "sqlite", "postgres"])
+@pytest.fixture(params=["memory", "sqlite", on_postgres("postgres")])
 def log(request, engine):
     found = FlowLog(lambda _: engine(request.param).open_log())
     yield found
@@ -54,7 +55,7 @@ def test_random_histories_wake_in_order_of_urgency(log, monkeypatch, remembered_
             del ranks[one.transaction]
 
 
-@pytest.mark.parametrize("name", ["sqlite", "postgres"])
+@pytest.mark.parametrize("name", ["sqlite", on_postgres("postgres")])
 def test_a_backlog_is_read_once_and_in_portions(name, request, monkeypatch) -> None:
     monkeypatch.setattr(wake_order, "PAGES_MAX", 20)
     data = request.getfixturevalue("tmp_path" if name == "sqlite" else "postgres_url")

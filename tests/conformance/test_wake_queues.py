@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from conformance.flow_log import FlowLog, event, flow_begun, wait
+from needs import on_postgres
 from raytx.orchestrator.transaction_log import wake_queues
 from raytx.orchestrator.transaction_log.wake_queues import WakeQueues
 from raytx.storage.tables import LogChanges, StoreError
@@ -24,7 +25,7 @@ def _small_queues(monkeypatch) -> None:
     monkeypatch.setattr(wake_queues, "KEPT_MAX", 3)
 
 
-@pytest.mark.parametrize("name", ["memory", "sqlite", "postgres"])
+@pytest.mark.parametrize("name", ["memory", "sqlite", on_postgres("postgres")])
 def test_no_wake_is_missed_through_failed_writes_restarts_and_clock_steps(
     name, engine, monkeypatch
 ) -> None:

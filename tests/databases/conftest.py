@@ -21,15 +21,15 @@ def pytest_generate_tests(metafunc):
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     others = []
     if "each_dialect" in marks and "postgres_only" not in marks:
-        others.append(pytest.param("mysql", marks=pytest.mark.slow))
+        others.append(pytest.param("mysql", marks=pytest.mark.needs_mysql))
     if "each_level" in marks and "rig" in metafunc.fixturenames:
-        others.append("serializable")
+        others.append(pytest.param("serializable", marks=pytest.mark.needs_serializable))
     if others:
         metafunc.parametrize("rig", ["postgres", *others], indirect=True)
 
 
 @pytest.fixture
-def rig(request, tmp_path):
+def rig(request, tmp_path, postgres_installed):
     variant = getattr(request, "param", "postgres")
     server = request.getfixturevalue("mysql" if variant == "mysql" else "server")
     with BanksRig(server, tmp_path / "data") as banks:

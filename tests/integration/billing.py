@@ -15,6 +15,7 @@ from typer.testing import CliRunner, Result
 
 from built_commands import build_cli
 from integration import billing_app
+from needs import on_postgres
 from raytx import App, Client, Settings, TransactionQuery, connect
 from raytx.application.app_names import portable_path
 from raytx.retry import CALL_MS_MAX
@@ -74,7 +75,7 @@ class Billing:
             shutil.copytree(backup, self.data, symlinks=True)
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", on_postgres("postgres")])
 def billing(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Billing:

@@ -58,9 +58,9 @@ def shop_of(head: None, tmp_path: Path) -> Iterator[Callable[..., Shop]]:
 def shop(request: pytest.FixtureRequest) -> Shop:
     """A stocked shop that the tests of a file share, with the file's SETTINGS if it has any.
 
-    The shop of slow tests runs on Ray, and that of the others in this process.
+    The shop of tests that need Ray runs there, and that of the others in this process.
     """
-    on_ray = request.node.get_closest_marker("slow")
+    on_ray = request.node.get_closest_marker("needs_ray")
     return request.getfixturevalue("shop_on_ray" if on_ray else "shop_in_process")
 
 

@@ -10,6 +10,8 @@ import sys
 import threading
 from contextlib import contextmanager
 
+import pytest
+
 from child_processes import ChildProcess
 from polling import WAIT_S
 
@@ -19,6 +21,13 @@ CHROMIUM = (
 WAIT_MS = WAIT_S * 1_000
 PHONE = {"width": 390, "height": 844}
 DESK = {"width": 1280, "height": 900}
+
+
+@pytest.fixture(scope="session")
+def browser_installed():
+    pytest.importorskip("playwright.sync_api", reason="Playwright is not installed")
+    if CHROMIUM is None:
+        pytest.skip("Chromium is not installed")
 
 
 def expect(locator):

@@ -8,13 +8,14 @@ import pytest
 import uvloop
 
 from integration.shop import running
+from needs import on_postgres
 from raytx import connect
 
 SET_UPS = [
-    pytest.param("on Ray", marks=pytest.mark.slow),
-    "in one process",
+    pytest.param("on Ray", marks=pytest.mark.needs_ray),
+    on_postgres("in one process"),
     # Some web servers make uvloop the default, as Ray does.
-    "under uvloop",
+    on_postgres("under uvloop"),
 ]
 
 

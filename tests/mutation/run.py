@@ -72,7 +72,7 @@ def main() -> int:
         mutants = [one for one in mutants if arguments.only in str(one)]
     drawn = random.Random(arguments.seed).sample(mutants, min(arguments.mutants, len(mutants)))
     print(f"seed {arguments.seed}: {len(drawn)} of {len(mutants)} mutants", flush=True)
-    options = ["-n0", "--tb=no", "-qq", "-m", "not slow"]
+    options = ["-n0", "--tb=no", "-qq", "-m", "gate and not needs_postgres and not needs_ray"]
     tests = QUICK_TESTS if arguments.quick else QUICK_TESTS + OTHER_TESTS
     return pytest.main([*options, *tests], [Trial(paths, drawn, arguments.seconds)])
 

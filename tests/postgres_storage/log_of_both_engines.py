@@ -2,12 +2,13 @@
 
 import pytest
 
+from needs import on_postgres
 from postgres_storage.postgres_log import PostgresLog
 from raytx.storage.engines import place_at
 from unit.orchestrator.transaction_log.log_bench import DAY
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", on_postgres("postgres")])
 def log(request, tmp_path):
     is_shared = request.param == "postgres"
     place = place_at(request.getfixturevalue("postgres_url") if is_shared else tmp_path)

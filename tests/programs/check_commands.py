@@ -10,7 +10,7 @@ from manual import blocks, with_diff
 from programs.releases import MANUAL
 from raytx import connect
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("examples")]
+pytestmark = pytest.mark.usefixtures("examples")
 SHOP_URL = "postgresql://shop@localhost/shop"
 SCRIPTS = ["trip", "travel", "order", "two_banks", "pay"]
 # One app for each of holds, providers, final calls, batches, sagas and HTTP participants.

@@ -7,8 +7,6 @@ from programs.releases import MANUAL
 from raytx.cli.dev.private_server import stop_server
 from release.projects import DATA, ORDERS, buy
 
-pytestmark = pytest.mark.slow
-
 
 def test_the_tutorial(server, user):
     user.read(MANUAL.page("tutorial/first-app.md"))

@@ -31,7 +31,6 @@ from tests.earlier_releases import ReleaseReplica
 from tests.steady_load import repeating
 from tests.story_output import say
 
-pytestmark = pytest.mark.slow
 OLD = MANUAL.version
 NEW = __version__
 CUSTOMERS = 4

@@ -5,7 +5,6 @@ import re
 import sqlite3
 from contextlib import closing
 
-import pytest
 from pydantic import RootModel
 from redis import Redis
 from starlette.testclient import TestClient
@@ -19,7 +18,6 @@ from raytx import App, Flow, connect
 from tests import kitchen_app
 from tests.served_apps import served
 
-pytestmark = pytest.mark.slow
 # An `HttpService` keeps its connections until its process exits, so it gets a process of its own.
 REDEEM = """
 from raytx import connect

@@ -7,7 +7,7 @@ import pytest
 
 from programs.releases import MANUAL
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 FIXTURES = "import pytest\n\n\n@pytest.fixture\ndef postgres_installed(): ...\n"
 
 

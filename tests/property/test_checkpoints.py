@@ -141,7 +141,6 @@ def checkpoint_automatically(monkeypatch: pytest.MonkeyPatch, real_pages: int) -
     monkeypatch.setattr(SimulatedFiles, "connect", connect_with_hook)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reads", [True, False], ids=["beside a reader", "alone"])
 @pytest.mark.parametrize("name", list(STORIES))
 def test_a_failed_checkpoint_and_a_power_loss_lose_nothing(
@@ -151,7 +150,6 @@ def test_a_failed_checkpoint_and_a_power_loss_lose_nothing(
     assert fail_every_checkpoint(name, tmp_path, reads=reads) > 4 * SEEDS
 
 
-@pytest.mark.slow
 def test_the_check_fails_if_automatic_checkpoints_are_enabled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,7 +52,6 @@ def crash_at(disk: SimulatedDisk, story: Story, *points: int, power: bool) -> No
     disk.on_point = on_point
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("power", [True, False], ids=["power loss", "kill"])
 def test_a_crash_at_any_point_loses_nothing(case: tuple[Story, list[State]], power: bool) -> None:
     story, states = case
@@ -69,7 +68,6 @@ def test_a_crash_at_any_point_loses_nothing(case: tuple[Story, list[State]], pow
         assert sum(disk.crashes.values()) >= 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "not applied"])
 @pytest.mark.parametrize("operation", ["sync", "write"])
 def test_a_failed_write_or_sync_and_a_power_loss_soon_after_lose_nothing(

@@ -11,7 +11,6 @@ from chaos import flip_bytes
 from chaos.flip_bytes import CLASSES, damages, judge, subjects, sweep
 
 
-@pytest.mark.slow
 def test_every_flipped_byte_is_harmless_or_reported(occurred) -> None:
     counted, silent = sweep(997, 1)
     assert silent == []
@@ -25,7 +24,6 @@ def test_every_flipped_byte_is_harmless_or_reported(occurred) -> None:
     occurred("corrupt_message", "torn_file", "corrupt_record")
 
 
-@pytest.mark.slow
 def test_unreported_damage_fails_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
     """With checksum verification disabled, the sweep must report silent damage."""
     monkeypatch.setattr(flip_bytes, "found", lambda _subject, _disk: False)

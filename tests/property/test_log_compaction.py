@@ -6,7 +6,6 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -154,4 +153,4 @@ class Compaction(RuleBasedStateMachine):
 
 
 Compaction.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
-TestCompaction = pytest.mark.slow(Compaction.TestCase)
+TestCompaction = Compaction.TestCase

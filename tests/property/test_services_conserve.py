@@ -144,7 +144,6 @@ def drive(bench, data, requests, steps):
     return open_
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SERVICES)
 @settings(max_examples=60, deadline=None)
 @given(data=st.data(), steps=st.integers(1, 25))

@@ -3,10 +3,12 @@
 import lzma
 import re
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 
 import psycopg
 
+from needs import on_postgres
 from raytx.testing.postgres_server import PostgresServer, find_programs
 from release.reading import folder
 import shutil
@@ -21,6 +23,11 @@ UPDATE {name}.histories SET
     origin = extract(epoch FROM pg_postmaster_start_time()) || '/' || '{name}.histories'::regclass::oid,
     lineage = (SELECT system_identifier FROM pg_control_system()) || '/' ||
         left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || '{name}.histories'::regclass::oid"""
+
+
+def with_needs(names: Iterable[str]) -> list[object]:
+    """Turn the names of samples into a test's parameters. A dump's name begins with `sql_`."""
+    return [on_postgres(name) if name.startswith("sql_") else name for name in names]
 
 
 def restore(name: str, server: PostgresServer, source: Path = FOLDER) -> str:

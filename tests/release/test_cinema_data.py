@@ -131,7 +131,7 @@ def test_stored_work_finishes_once(name: str, app: str, data: Path, till: str) -
     assert raytx(data, "audit")["ok"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @pytest.mark.parametrize("name", ["sql_stadium"])
 def test_a_replica_finishes_stored_work_and_has_the_released_routes(
     app: str, data: Path, till: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -5,6 +5,8 @@ from contextlib import closing
 
 import pytest
 
+from needs import on_postgres
+
 import raytx
 from raytx.admin.data.backup import back_up, loaded
 from raytx.deploy.databases.settle import settle
@@ -32,7 +34,7 @@ assert "RAY_RAYLET_PID" not in os.environ, "a module is missing on this node"
 """
 
 
-@pytest.fixture(params=["directory", "postgres"])
+@pytest.fixture(params=["directory", on_postgres("postgres")])
 def older(request, tmp_path):
     """Data of release 0.6.0."""
     if request.param == "directory":
@@ -100,7 +102,7 @@ def test_a_start_announces_the_conversion_beforehand_and_once(older, monkeypatch
     assert (was_outdated, is_outdated(older)) == ([True], False)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_start_that_fails_in_an_actor_converts_nothing(older, tmp_path, monkeypatch, caplog):
     (folder := tmp_path / "app").mkdir()
     (folder / "fails_in_actors.py").write_text(FAILS_IN_ACTORS)

@@ -15,7 +15,7 @@ from release.older_projects import renew_code
 from release.projects import DATA, KINDS, RAYTX, buy, listed, unpacked
 from release.stored_formats import lost
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", "a74f8558", PINNED]
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 import raytx
 from raytx.doctor.installation import examine_data
 from raytx.storage.engines import place_at
@@ -43,7 +45,7 @@ def test_the_doctor_says_nothing_about_data_that_does_not_exist(tmp_path: Path) 
     assert examine_data(place_at(tmp_path / "new")) == []
 
 
-@pytest.mark.parametrize(("name", "before", "after"), [("gallery", 4, 32), ("sql_gallery", 5, 33)])
+@pytest.mark.parametrize(("name", "before", "after"), [("gallery", 4, 32), on_postgres("sql_gallery", 5, 33)])
 def test_an_upgrade_stores_the_version_and_status_shows_it(
     name: str, before: int, after: int, request, tmp_path: Path
 ) -> None:

@@ -35,7 +35,7 @@ from signals import innermost_pid, send_signal
 from silencing_proxy import SilencingProxy, socket_of
 from tests.story_output import say
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 CALLERS = 8
 ORDERS_BETWEEN_FAULTS = 14

@@ -26,7 +26,7 @@ from raytx.testing.postgres_server import PostgresServer
 from shop_containers import Container
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 ORDERS = 400
 BUYERS = 24

@@ -24,7 +24,7 @@ from raytx.testing.postgres_server import PostgresServer, url_of_all
 from replicas.paying_shop import SCHEMA
 from replicas.programs import Program, say
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 FAILOVERS = 5
 CUSTOMERS = 4

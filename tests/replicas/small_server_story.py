@@ -30,7 +30,7 @@ from postgres_storage.pgbouncer import pgbouncer
 from raytx.testing.postgres_server import PostgresServer
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 ORDERS = 500
 WEB_CONNECTIONS = 5

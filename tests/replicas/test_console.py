@@ -5,23 +5,13 @@ import signal
 
 import pytest
 
-from integration.console_browser import (
-    CHROMIUM,
-    expect,
-    opened_page,
-    running_browser,
-    running_console,
-)
+from integration.console_browser import expect, opened_page, running_browser, running_console
 from integration.console_story import APP, REASON, Story
 from polling import WAIT_S, until
 from raytx import connect
 from replicas.programs import Replicas
 
-pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed"),
-]
+pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("browser_installed")]
 
 
 def test_the_console_tells_the_truth_through_a_takeover(postgres_url, tmp_path):

@@ -12,7 +12,7 @@ from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @needs_containers
 def test_a_standby_finishes_the_votes_of_a_dead_or_frozen_replica(
     new_mysql, postgres_url, tmp_path, monkeypatch

@@ -25,7 +25,7 @@ from raytx.storage.postgres.lease import read_lease
 from signals import send_signal
 from system.serve.webhook_receiver import SECRET
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 RAYTX = [sys.executable, "-m", "raytx.cli.main"]
 WITH_SLEEPER = """
 from datetime import timedelta

@@ -128,7 +128,7 @@ def _has_pid(process, pid):
     return False
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_rows_and_holds_match_the_outcomes(postgres_installed, tmp_path, monkeypatch):
     faults = [*KILLED[:3], FaultKind.NODE, *KILLED[3:], FaultKind.ROLLOUT]
     waiting = []

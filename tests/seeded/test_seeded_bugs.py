@@ -14,7 +14,6 @@ from seeded.patching import Bug, Cell, Edit
 KNOWN = known_schedules()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_seeded_bug_is_caught(bug: Bug) -> None:
     caught = hunt_again(bug, KNOWN.get(bug.name))
@@ -99,7 +98,6 @@ def test_a_seeded_ledger_table_entry_that_changes_nothing_is_an_error() -> None:
         pass
 
 
-@pytest.mark.slow
 def test_the_bug_hunt_finds_nothing_in_the_unchanged_product() -> None:
     assert hunt(Bug("none", "", ()), range(20)).by == ""
     blackout().expect("COMMITTED")

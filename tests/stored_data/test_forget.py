@@ -49,7 +49,6 @@ def history(client, email: str) -> None:
     until(lambda: not client.transactions(TransactionQuery(state="open")).answer())
 
 
-@pytest.mark.slow
 def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
     history(client, ANN)
     history(client, BOB)
@@ -234,7 +233,6 @@ def test_an_erasure_finishes_by_itself_after_a_crash_at_every_write(
     assert_audit_passes(client.deployment.place)
 
 
-@pytest.mark.slow
 @on_sqlite
 def test_a_blocked_erasure_says_why_and_finishes_after_a_restart(data, monkeypatch) -> None:
     # Shorten only the wait for the erasure, because `timeout_s` also limits each call to the log.
@@ -254,7 +252,6 @@ def test_a_blocked_erasure_says_why_and_finishes_after_a_restart(data, monkeypat
         until(lambda: not places_of(ANN, data))
 
 
-@pytest.mark.slow
 def test_the_ledger_of_a_service_that_was_removed_is_erased_too(data) -> None:
     with connect(data, app=clinic.app, in_process=True) as client:
         answered(client, asleep(client, ANN), ANN)

@@ -37,7 +37,6 @@ def skip_the_deploy_check(monkeypatch) -> None:
     monkeypatch.setattr(host, "refuse", lambda _: None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_converted", [True, False])
 def test_held_values_commit_in_the_new_form(data, monkeypatch, is_converted) -> None:
     def is_lost(command) -> bool:
@@ -93,7 +92,6 @@ DISTURBING = [
 
 @only_sqlite
 @pytest.mark.parametrize("is_checked", [True, False])
-@pytest.mark.slow
 def test_a_migration_that_disturbs_a_hold_names_the_holder(data, monkeypatch, is_checked) -> None:
     with start(data) as client:
         run(client, "restock", teas=10)

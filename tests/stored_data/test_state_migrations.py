@@ -176,7 +176,6 @@ def test_a_refused_deploy_migrates_no_service(used) -> None:
     assert applied_migrations(place_at(used)) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypatch, is_durable):
     rows = migrator.Migrator._rows

@@ -50,7 +50,6 @@ def votes_in(data) -> list:
         return log.votes()
 
 
-@pytest.mark.slow
 def test_an_export_applies_the_logged_votes_and_leaves_out_the_holds(busy, tmp_path) -> None:
     assert_audit_passes(place_at(busy), theatre.app)
     found = exported(place_at(busy), tmp_path / "out", theatre.app)

@@ -130,7 +130,6 @@ def test_an_open_transaction_hides_only_the_tables_that_it_writes(url, site_of, 
     assert site.found == [2, 0]
 
 
-@pytest.mark.slow
 def test_a_standby_is_stale_only_if_its_read_cannot_be_repeated(server, site_of):
     with PostgresServer(empty=True, max_prepared_transactions="4") as standby:
         standby.follow(server, synchronous=False)

@@ -70,7 +70,6 @@ def commit_while_all_workers_wait(raytx: Coordinator) -> None:
     until(raytx.notes, ["a", "after a"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_commits_aborts_a_killed_worker_and_a_graceful_shutdown(server, url, name):
     with (

@@ -24,7 +24,6 @@ def test_a_silent_connection_is_replaced(server, site_of, stack, monkeypatch, ca
     assert "gave up a silent database connection" in caplog.text
 
 
-@pytest.mark.slow
 def test_an_alias_may_log_in_slowly(server, site_of, monkeypatch):
     with SilencingProxy(socket_of(server)) as proxy:
         address = {"host": "127.0.0.1", "port": proxy.port}

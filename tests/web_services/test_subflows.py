@@ -83,7 +83,6 @@ def rig(server, tmp_path):
         yield banks
 
 
-@pytest.mark.slow
 def test_the_rows_are_visible_and_unlocked_during_the_wait(rig, ops):
     rig.waiting()
     assert rig.balances() == [90, 110]

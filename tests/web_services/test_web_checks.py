@@ -169,7 +169,6 @@ def run_test(target="notes_app:app", *options):
 FINE = [("its middleware is set up", "")]
 
 
-@pytest.mark.slow
 def test_the_middlewares_warnings_reach_doctor_and_the_test(site, tmp_path, monkeypatch):
     monkeypatch.setattr("raytx_web.database.gevent_warning", lambda _: "it blocks: patch it")
     site.serve()
@@ -389,7 +388,6 @@ def test_a_faulty_middleware_is_reported(site, monkeypatch, case, fault):
     assert site.notes() == []
 
 
-@pytest.mark.slow
 def test_the_participant_for_node_conforms_and_takes_part_in_flows(site, tmp_path):
     if "NODE_PATH" not in os.environ:
         pytest.skip("needs npm's packages pg and express on NODE_PATH")

@@ -18,7 +18,6 @@ from web_services.web_banks import Site
 TAKE = {"amount": -1}
 
 
-@pytest.mark.slow
 def test_both_services_commit_or_neither(rig, ops):
     assert rig.run(transfer, 30).value == [130, 70]
     refused = rig.run(transfer, 71)

@@ -272,7 +272,6 @@ def test_a_write_without_the_database(rig, meets):
     meets("east.unused_database", script, "POST /files/a has used no database", amount=1)
 
 
-@pytest.mark.slow
 def test_paths_with_ids_do_not_crowd_other_warnings_out(rig, caplog, monkeypatch):
     monkeypatch.setattr("raytx.actors.runtime.databases.web.envelope.ON_REQUEST", ())
 

@@ -60,7 +60,6 @@ def assert_at_rest(rig):
     until(lambda: (sql(rig.urls[0], f"SELECT count(*) {OPEN}"), rig.prepared()), (0, [0, 0]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("aborts", [0, 1])
 def test_each_failure_undoes_only_its_own_writes_and_callbacks(rig, ops, aborts):
     @rig.site.plain.before_request

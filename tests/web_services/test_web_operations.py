@@ -84,7 +84,6 @@ def lose_order(rig, ops):
     ops.restore()
 
 
-@pytest.mark.slow
 def test_after_a_restore_an_order_gets_its_old_results_without_a_request(rig, ops):
     lose_order(rig, ops)
     assert rig.run(transfer, 10, key="order").value == [110, 90]
@@ -93,7 +92,6 @@ def test_after_a_restore_an_order_gets_its_old_results_without_a_request(rig, op
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 def test_an_order_whose_answers_are_missing_is_parked(rig, ops):
     lose_order(rig, ops)
     sql(rig.urls[1], "DELETE FROM raytx_receipts WHERE execution = 0")
@@ -113,7 +111,6 @@ def test_answers_are_purged_after_their_receipt(rig):
     assert [txn.partition(":")[0] for txn in sql(rig.urls[0], ROWS)] == [exempt] * 2 + [newest] * 2
 
 
-@pytest.mark.slow
 def test_an_expired_key_can_be_used_again(rig, monkeypatch, ops):
     lose_order(rig, ops)
     monkeypatch.setattr("raytx.wire.receipt_names.LostPeriod.proves", lambda *_: False)
@@ -141,7 +138,6 @@ def test_a_trace_continues_into_the_app(rig):
     assert rig.site.seen[0][1]["Traceparent"].startswith(f"00-{trace}-")
 
 
-@pytest.mark.slow
 def test_a_backup_starts_while_the_web_app_is_idle(rig, ops):
     assert rig.run(transfer, 1).committed
     ops.back_up()

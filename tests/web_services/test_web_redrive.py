@@ -1,6 +1,6 @@
 """Two operators redrive a backlog on Ray and PostgreSQL, during redeliveries and kills.
 
-`RAYTX_REDRIVE_ORDERS=2000 pytest -s -m slow tests/web_services/test_web_redrive.py` is a long run.
+`RAYTX_REDRIVE_ORDERS=2000 pytest -s tests/web_services/test_web_redrive.py` is a long run.
 """
 
 import json
@@ -99,8 +99,7 @@ def kill(client, name: str) -> None:
         send_signal(victim, signal.SIGKILL)
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_each_order_is_captured_once_and_cancelled_ones_stay_aborted(
     client, cards, rig, postgres_url
 ) -> None:

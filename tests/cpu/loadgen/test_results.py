@@ -333,7 +333,6 @@ def test_fields_from_a_later_version_are_kept(tmp_path):
         assert part.model_extra == {"later": 7}
 
 
-@pytest.mark.slow
 def test_the_report_page_is_self_contained_and_shows_the_run(tmp_path):
     path = tmp_path / "report.html"
     write_report([result().model_copy(update={"machine": "build-3"})], path)
@@ -514,7 +513,6 @@ def test_a_file_in_a_data_directory_that_does_not_exist_yet_is_accepted(tmp_path
     assert isinstance(ended.exception, PlacedError)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("found", "code"), [({}, 2), ({"check": broken()}, 1)])
 def test_the_result_is_shown_even_if_its_files_cannot_be_written(
     tmp_path, monkeypatch, found, code
@@ -547,7 +545,6 @@ def test_the_result_is_shown_even_if_its_files_cannot_be_written(
     assert "<svg" in page.read_text()
 
 
-@pytest.mark.slow
 def test_commands_compare_and_plot_saved_results(tmp_path):
     first = tmp_path / "a.json"
     second = tmp_path / "b.json"

@@ -190,7 +190,6 @@ async def test_the_access_rules_apply(market: Market, url: str) -> None:
     assert not market.sent.total()
 
 
-@pytest.mark.slow
 async def test_openapi_describes_each_event_and_query(http: Any) -> None:
     document = (await http.get("/openapi.json")).json()
     validate(document)

@@ -47,7 +47,6 @@ def broken(report):
     return {finding.rule for finding in report.findings}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("service", app.services, ids=lambda service: service.name)
 def test_the_shipped_services_keep_the_contract(service):
     (report,) = check_app(app, services=[service.name], examples=5, cases=8, seed=1)
@@ -267,7 +266,6 @@ def test_the_same_seed_gives_the_same_report():
     )
 
 
-@pytest.mark.slow
 def test_expected_differences_can_be_declared():
     assert check(wrong.LeaksOnRefusal(), ignore_attributes=["open"]).ok
     assert check(wrong.ForgetsToRelease(), ignore_keys=["held", "rollbacks"]).ok
@@ -298,7 +296,6 @@ def test_explicit_requests_and_an_opening_are_used():
     assert "receive: the sample request is invalid: receive: lines: " in str(report)
 
 
-@pytest.mark.slow
 def test_the_shop_keeps_the_contract_with_its_flows():
     reports = check_app(shop.app, examples=5, cases=8, seed=1)
     assert {*shop.app.by_service, *shop.app.by_flow} <= {report.service for report in reports}
@@ -433,7 +430,6 @@ def over(store, make_participant=LocalService):
     return Broken()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("store", "make_participant", "rules"),
     [

@@ -27,7 +27,6 @@ from raytx.testing.simulation.sweeps import crash_sweep, crowd_runs
 
 NAMES = count()
 CENTS = 900
-pytestmark = pytest.mark.slow
 
 
 class Due(BaseModel):

@@ -186,7 +186,6 @@ def test_a_failed_scenario_reports_the_exception_of_a_handler_first(run) -> None
     assert len(others) < 50
 
 
-@pytest.mark.slow
 def test_a_finding_is_announced_once_and_before_the_other_checks() -> None:
     lines = []
     run_all.run_all(run_all.CheckPlan(f"{__name__}:broken"), lines.append, lines.append)
@@ -198,7 +197,6 @@ def test_a_finding_is_announced_once_and_before_the_other_checks() -> None:
 
 
 @pytest.mark.parametrize("part", ["sweep", "simulator"])
-@pytest.mark.slow
 def test_raytx_test_names_the_exception_of_a_handler_above_a_short_trace(part, monkeypatch) -> None:
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(simulator, "_SHRINK_RUNS_MAX", 0)

@@ -17,7 +17,6 @@ from raytx.testing.run_report import last_line, to_json
 
 ALL_CLEAR = "passed, with every kind of fault at every service"
 NAMES = count()
-pytestmark = pytest.mark.slow
 
 
 class Loan(BaseModel):

@@ -151,7 +151,6 @@ class Pages:
         (self._answers / f"page-{self.count:03}-{name}").write_text(text)
 
 
-@pytest.mark.slow
 def test_no_secret_is_found(tops: dict[str, Path]) -> None:
     report = judge(tops, "unset", [])
     assert report["ok"], report

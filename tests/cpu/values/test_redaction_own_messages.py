@@ -2,8 +2,6 @@
 
 import ast
 
-import pytest
-
 from manual import ROOT
 from raytx.values.redaction import REDACTED, redact
 
@@ -18,7 +16,6 @@ def garbled(source: str) -> list[str]:
     return [text for text in sentences if redact(text).count(REDACTED) > text.count(REDACTED)]
 
 
-@pytest.mark.slow
 def test_no_message_loses_words_to_redaction() -> None:
     paths = [path for top in ("orchestrator", "raytx") for path in (ROOT / top).rglob("*.py")]
     assert paths

@@ -68,7 +68,6 @@ def test_a_callers_traceparent_needs_a_span_id() -> None:
     assert found.is_root
 
 
-@pytest.mark.slow
 @given(st.text())
 def test_parsing_never_raises_for_any_text(text: str) -> None:
     found = parse(text)

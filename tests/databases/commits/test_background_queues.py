@@ -95,14 +95,12 @@ def test_a_slow_database_holds_no_child_back_while_there_is_no_caller(client):
     assert committed(client) == 500
 
 
-@pytest.mark.slow
 def test_a_queue_for_connections_and_a_lock_parks_nothing(client, parked):
     count = 2 * DEADLINE_MS // 200
     start(client, count, f"{LOCK}; SELECT pg_sleep(0.2)")
     assert (committed(client), parked) == (count, set())
 
 
-@pytest.mark.slow
 def test_a_row_that_another_program_has_locked_is_no_queue(client, url, parked):
     with psycopg.connect(url) as other:
         other.execute(LOCK)

@@ -128,7 +128,6 @@ def test_a_commit_that_was_visible_but_never_confirmed_is_no_loss(rig):
     assert rig.east.calls == 4
 
 
-@pytest.mark.slow
 def test_the_loss_of_a_commit_that_a_question_has_confirmed_is_noticed(rig, ops):
     with instead_of_first_commit(lose_answer):
         assert rig.run(at_east).committed
@@ -154,7 +153,6 @@ def test_callbacks_run_once_whatever_happens_to_the_commit(rig, harm):
     assert seen == [101]
 
 
-@pytest.mark.slow
 def test_a_cancel_waits_for_a_slow_commit(rig):
     def slowly(_lane, commit):
         rig.client.cancel(key="order")
@@ -196,7 +194,6 @@ def test_a_late_commit_of_a_dead_shard_has_no_effect(rig, ops, keeps_attribute):
     assert tombstones(rig) == 0
 
 
-@pytest.mark.slow
 def test_a_vote_from_before_the_attribute_does_not_block_the_start(rig, ops):
     rig.east.commits_last = False
     with ops.stalled():
@@ -207,7 +204,6 @@ def test_a_vote_from_before_the_attribute_does_not_block_the_start(rig, ops):
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.slow
 def test_only_the_orders_in_doubt_wait_for_a_silent_decider(rig, ops):
     async def only_west(tx):
         return await tx.step("west.add", (1, 1))
@@ -252,7 +248,6 @@ def test_settle_asks_the_decider_and_leaves_the_order_in_doubt_without_it(rig, o
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 @pytest.mark.parametrize("choice", ["--commit", "--roll-back"])
 @pytest.mark.parametrize("trouble", ["is down", "lacks its receipts"])
 def test_an_operator_cannot_answer_for_a_silent_decider(rig, ops, choice, trouble):
@@ -272,7 +267,6 @@ def test_an_operator_cannot_answer_for_a_silent_decider(rig, ops, choice, troubl
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 def test_settle_does_not_wait_for_a_decider_that_a_deploy_has_removed(rig, ops):
     async def approved(tx):
         await tx.wait(approval, timeout=A_DAY)
@@ -292,7 +286,6 @@ def test_settle_does_not_wait_for_a_decider_that_a_deploy_has_removed(rig, ops):
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 def test_settle_completes_a_commit_from_before_a_restore_while_the_deployment_is_paused(rig, ops):
     with in_doubt(ops, purchase, commits=True):
         ops.back_up()
@@ -317,7 +310,6 @@ def test_a_restore_parks_an_order_instead_of_copying_its_decision(rig, ops):
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.slow
 def test_a_decider_that_has_lost_receipts_gives_no_answer(rig, ops):
     assert rig.run(transfer, 1, 5).committed
     rig.stop()
@@ -348,7 +340,6 @@ def test_forget_clears_the_copy_of_the_decision(rig, ops):
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 def test_a_receipt_holds_a_return_value_of_five_megabytes(rig, ops):
     async def large(tx):
         await tx.step("east.add", (0, 1))
@@ -364,7 +355,6 @@ def test_a_receipt_holds_a_return_value_of_five_megabytes(rig, ops):
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 @pytest.mark.parametrize("commits", [True, False])
 def test_it_works_behind_a_pooler_in_transaction_mode(rig, ops, commits):
     with pgbouncer(rig.server, rig.urls[0], pool_mode="transaction") as rig.east.url:
@@ -511,7 +501,6 @@ def test_it_may_notify_and_the_error_of_another_database_offers_that(rig):
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 def test_a_default_server_suffices_and_every_commit_is_synced(rig, tmp_path):
     settings = {"synchronous_commit": "off", "wal_writer_delay": "10000"}
     with PostgresServer(**settings) as server, BanksRig(server, tmp_path / "plain") as plain:
@@ -527,7 +516,6 @@ def test_a_default_server_suffices_and_every_commit_is_synced(rig, tmp_path):
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 def test_a_cancelled_wait_for_a_standby_is_noticed_although_warnings_are_hidden(rig, tmp_path):
     waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 

@@ -2,7 +2,6 @@
 
 from contextlib import closing
 
-import pytest
 from typer.testing import CliRunner
 
 from databases.deciders import in_doubt
@@ -24,7 +23,6 @@ def deciders_in(data):
         return log.deciders()
 
 
-@pytest.mark.slow
 def test_copies_and_backups_keep_the_format_and_the_deciders(rig, ops, tmp_path):
     def copy_to(target):
         copied = CliRunner().invoke(cli, ["copy", str(rig.data), target])

@@ -4,6 +4,7 @@ import pytest
 
 from databases.dialects import new_database
 from databases.error_treatments import Recorder
+from needs import on_postgres
 from raytx.actors.runtime.databases.mysql import errors as of_mysql
 from raytx.actors.runtime.databases.postgres import errors as of_postgres
 
@@ -11,8 +12,8 @@ from raytx.actors.runtime.databases.postgres import errors as of_postgres
 @pytest.mark.parametrize(
     ("fixture", "table", "code"),
     [
-        ("server", of_postgres._CAUSES, "40001"),
-        pytest.param("mysql", of_mysql._KIND_OF, 1205, marks=pytest.mark.slow),
+        on_postgres("server", of_postgres._CAUSES, "40001"),
+        pytest.param("mysql", of_mysql._KIND_OF, 1205, marks=pytest.mark.needs_mysql),
     ],
 )
 def test_an_error_that_loses_its_class_is_noticed(request, monkeypatch, fixture, table, code):

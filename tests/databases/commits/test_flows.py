@@ -19,7 +19,6 @@ def test_both_databases_commit_or_neither(rig):
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.postgres_only
 def test_the_log_may_be_in_postgresql_too(rig, postgres_url):
     rig.data = postgres_url
@@ -252,7 +251,6 @@ def test_an_outage_of_a_database_is_logged_with_its_end(rig, caplog):
     until(lambda: "east reached service=east" in caplog.text)
 
 
-@pytest.mark.slow
 def test_a_deployment_starts_and_recovers_while_a_server_is_down(rig):
     rig.server.stop()
     try:

@@ -13,8 +13,7 @@ from raytx import connect
 VICTIMS = ("mysql", "service-mysql", "shard-0", "postgres", "worker", "log", "service-postgres")
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_the_books_are_exact_and_nothing_stays_prepared(
     new_mysql, postgres_installed, tmp_path, monkeypatch
 ):

@@ -157,7 +157,6 @@ def test_a_providers_query_is_retried(rig):
     assert rig.cards.calls == ["score visa"] * 2
 
 
-@pytest.mark.slow
 def test_a_hanging_query_is_sent_again_although_its_provider_has_nothing_else(rig):
     class Scores(Service):
         name = "cards"
@@ -249,7 +248,6 @@ def test_an_operation_that_is_named_like_a_query_keeps_its_name(rig):
     assert rig.run(order).value == "the operation"
 
 
-@pytest.mark.slow
 def test_query_steps_and_clients_have_connections_of_their_own(rig):
     class Slow(Bank):
         connections_max = 1
@@ -277,7 +275,6 @@ def test_query_steps_and_clients_have_connections_of_their_own(rig):
     assert [one.outcome(WAIT_S).value for one in (first, second)] == [0, 1]
 
 
-@pytest.mark.slow
 def test_after_a_restore_a_served_call_does_not_get_a_new_price(rig, ops):
     class BackingUp(Bank):
         def query_run(self, db, statement: str) -> str:

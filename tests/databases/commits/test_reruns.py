@@ -19,7 +19,6 @@ ORDERS = int(os.environ.get("RERUN_ORDERS", "24"))
 KILLS = int(os.environ.get("RERUN_KILLS", "1"))
 
 
-@pytest.mark.slow
 def test_each_order_commits_with_one_capture_and_no_authorisation_stays_open(server, tmp_path):
     url = new_database(server, program.SCHEMA)
 
@@ -40,7 +39,6 @@ def test_each_order_commits_with_one_capture_and_no_authorisation_stays_open(ser
     assert sql(url, "SELECT sum(uses) FROM counters") == 2 * ORDERS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", ["order", "child"])
 def test_a_row_that_another_program_has_locked_costs_no_further_call(rig, key):
     async def order(tx):

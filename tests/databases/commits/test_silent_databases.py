@@ -105,7 +105,6 @@ def test_a_copy_that_waits_for_its_source_is_kept(proxy, url, steps_of):
     steps.abort()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_an_engine_does_not_wait_for_ever_for_its_login(proxy, monkeypatch, driver):
     monkeypatch.setattr(login_limit, "LOGIN_S_MAX", 2)
@@ -117,7 +116,6 @@ def test_an_engine_does_not_wait_for_ever_for_its_login(proxy, monkeypatch, driv
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_an_engine_may_log_in_slowly(proxy, url, steps_of, driver):
     proxy.prepare = lambda link: link.delay(6)
@@ -126,7 +124,6 @@ def test_an_engine_may_log_in_slowly(proxy, url, steps_of, driver):
     steps.abort()
 
 
-@pytest.mark.slow
 def test_a_connect_timeout_does_not_limit_the_login_to_mysql(mysql):
     with SilencingProxy(mysql.socket) as proxy:
         proxy.prepare = lambda link: link.delay(2)
@@ -169,7 +166,6 @@ def test_a_vote_on_a_silent_connection_is_applied_once(rig, east, statement, is_
     assert rig.balances() == [98, 102]
 
 
-@pytest.mark.slow
 def test_a_restart_of_the_server_logs_no_traceback(postgres_installed, caplog):
     caplog.set_level(logging.INFO, "raytx")
     with (

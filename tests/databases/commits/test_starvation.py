@@ -15,7 +15,7 @@ from polling import WAIT_S, until
 from raytx import connect
 from raytx.shared_policy.services import LOST_RUNS_TO_ALONE
 
-ON_RAY = pytest.param(False, marks=[pytest.mark.slow, pytest.mark.on_ray], id="on Ray")
+ON_RAY = pytest.param(False, marks=pytest.mark.needs_ray, id="on Ray")
 
 
 @pytest.fixture(scope="module", params=[pytest.param(True, id="in process"), ON_RAY])

@@ -68,8 +68,7 @@ def test_callbacks_follow_a_decision_of_another_process(url, steps_of, decision,
     assert calls == expected
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch):
     def raytx(*words):
         return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
@@ -102,8 +101,7 @@ def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch
     assert sql(url, "SELECT array_agg(name ORDER BY name) FROM notes") == sorted(posts)
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_a_workers_callbacks_run_once_whatever_happens_to_a_last_commit(
     server, tmp_path, monkeypatch
 ):

@@ -18,7 +18,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx2
-import pytest
 
 from child_processes import ChildProcess
 from manual import ROOT
@@ -182,7 +181,6 @@ class StripeStory:
         return not self.unfinished()
 
 
-@pytest.mark.slow
 def test_the_books_match_to_the_cent(postgres_installed, tmp_path):
     with shell_with_stripe(tmp_path, has_3ds=True) as shell:
         story = StripeStory(shell)

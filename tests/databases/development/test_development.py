@@ -100,7 +100,6 @@ def test_wrong_sql_fails_fast_but_a_lock_conflict_is_retried(url, raytx_connect)
     assert handle.outcome(WAIT_S).committed
 
 
-@pytest.mark.slow
 @pytest.mark.each_dialect
 def test_the_votes_of_a_deleted_deployment_are_listed_but_never_ended(rig, ops):
     with ops.stalled():

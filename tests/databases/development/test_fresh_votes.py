@@ -10,8 +10,6 @@ from raytx.cli.dev.app_process import start_afresh
 from raytx.cli.dev.folder import NOTES, DevFolder
 from raytx.errors import unreachable_error
 
-pytestmark = pytest.mark.slow
-
 
 def afresh(path, app):
     (path / NOTES).write_text("{}")

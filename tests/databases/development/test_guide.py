@@ -68,7 +68,6 @@ def default_server(postgres_installed):
         yield started
 
 
-@pytest.mark.slow
 def test_django_staff_with_the_site_settings(default_server, tmp_path, monkeypatch):
     (tmp_path / "site_settings.py").write_text(SITE_SETTINGS)
     (tmp_path / "django_staff.py").write_text(DJANGO_STAFF)
@@ -98,12 +97,10 @@ def test_members_service_with_the_engine_of_members(rig, with_members):
     assert [rig.run(join, pays).code for pays in (0, 1, 1)] == ["DECLINED", "", "NAME_TAKEN"]
 
 
-@pytest.mark.slow
 def test_one_database_needs_no_setting(default_server, tmp_path, monkeypatch):
     follow(PAGE, "sales.py", default_server, tmp_path, monkeypatch)
 
 
-@pytest.mark.slow
 def test_two_databases_commit_together(server, tmp_path, monkeypatch):
     follow(SEVERAL, "two_databases.py", server, tmp_path, monkeypatch)
 
@@ -121,7 +118,6 @@ def follow(page, script, server, tmp_path, monkeypatch):
     assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words, "--strict"))
 
 
-@pytest.mark.slow
 def test_the_wallet_on_mysql_needs_only_the_listed_privileges(mysql, tmp_path, monkeypatch):
     async def pay(tx):
         await tx.step("wallet.debit", "ann", 60)

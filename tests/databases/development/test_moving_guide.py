@@ -16,7 +16,6 @@ from polling import until
 from raytx import TransactionQuery
 from raytx.testing.postgres_server import PostgresServer
 
-pytestmark = pytest.mark.slow
 MODULES = ("moving", "moving_api", "moving_fakes", "moving_office", "moving_providers")
 MOVE = {"card": "visa", "street": "Mill Lane", "depots": ["empty", "south"]}
 # This fake notes each request, and holds it back for as long as a file has the name of its path.

@@ -18,7 +18,6 @@ from raytx import connect
 from raytx.testing import given
 from raytx.testing.postgres_server import PostgresServer
 
-pytestmark = pytest.mark.slow
 TICKET = {"id": "t1"}
 MODULES = ("cards", "store", "purchase", "store_api")
 

@@ -109,7 +109,6 @@ def app_of(function):
     return App(flows=[flow])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "hazards"),
     [(overwriting, {"unlocked_read"}), (checking_again, set()), (holding, set())],

@@ -61,7 +61,6 @@ def check(server, tmp_path, monkeypatch):
     assert server.sql("SELECT count(*) FROM pg_database WHERE datname ~ '^raytx_test'") == 0
 
 
-@pytest.mark.slow
 def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
     results = check(NEW_ID, parts=("contract", "simulator"))
     assert results.ok, [str(one) for one in results.contracts]

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 
 from databases.banks import sql
 from django_setup import set_up_django
+from needs import on_postgres
 from raytx import (
     Abort,
     App,
@@ -53,7 +54,6 @@ CREATE TABLE names (name varchar(9) PRIMARY KEY);
 INSERT INTO boats VALUES (0, 3);"""
 FREE = sa.text("SELECT free FROM boats")
 returned = Event("returned", bool)
-pytestmark = pytest.mark.slow
 
 
 class Hire(BaseModel):
@@ -122,7 +122,9 @@ def plain_role(server):
     return server.url.replace("postgres@", "boatman@")
 
 
-@pytest.fixture(params=["plain_role", "mysql"])
+@pytest.fixture(
+    params=[on_postgres("plain_role"), pytest.param("mysql", marks=pytest.mark.needs_mysql)]
+)
 def servers(request, tmp_path):
     """The arguments of `given`."""
     (tmp_path / "harbour.sql").write_text(SCHEMA)

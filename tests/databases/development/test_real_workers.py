@@ -7,7 +7,7 @@ import pytest
 
 from forked_commands import run_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 SCHEMA = "CREATE TABLE boats (free int, lent int); INSERT INTO boats VALUES (40, 0)"
 APP = """
 import os

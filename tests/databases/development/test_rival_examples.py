@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 
 from databases.stacks import DRIVERS, new_engine
 from django_setup import set_up_django
+from needs import on_postgres
 from raytx import (
     App,
     DatabaseService,
@@ -99,7 +100,9 @@ def flow_of(name, school, steps, **options):
     return run
 
 
-@pytest.fixture(params=["server", pytest.param("mysql", marks=pytest.mark.slow)])
+@pytest.fixture(
+    params=[on_postgres("server"), pytest.param("mysql", marks=pytest.mark.needs_mysql)]
+)
 def check(request, tmp_path, monkeypatch):
     monkeypatch.setattr(flows, "HASH_SEEDS", ())
     url = request.getfixturevalue(request.param).url
@@ -125,25 +128,20 @@ def hazards_of(reports):
     return " ".join(map(hazard_in, warnings))
 
 
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "level", "is_wrong"),
     [
         ([[READ, WRITE]], None, True),
         ([[f"{READ} FOR UPDATE", WRITE]], None, False),
-        slow([[READ], [WRITE]], None, True),
-        slow([[READ, TAKE]], None, True),
-        slow([[IS_EMPTY, SEAT]], None, True),
-        slow([["SELECT 1 FROM courses", SEAT, READ, WRITE]], None, True),
-        slow([[SEAT, READ, f"{TAKE} AND free > 0", SEAT]], None, False),
-        slow([[READ, f"{WRITE} AND free = :seen"]], None, False),
-        slow([[f"{READ} FOR UPDATE", IS_EMPTY, SEAT]], None, False),
-        slow([[READ, WRITE]], "SERIALIZABLE", False),
-        slow([[IS_EMPTY, SEAT]], "SERIALIZABLE", False),
+        ([[READ], [WRITE]], None, True),
+        ([[READ, TAKE]], None, True),
+        ([[IS_EMPTY, SEAT]], None, True),
+        ([["SELECT 1 FROM courses", SEAT, READ, WRITE]], None, True),
+        ([[SEAT, READ, f"{TAKE} AND free > 0", SEAT]], None, False),
+        ([[READ, f"{WRITE} AND free = :seen"]], None, False),
+        ([[f"{READ} FOR UPDATE", IS_EMPTY, SEAT]], None, False),
+        ([[READ, WRITE]], "SERIALIZABLE", False),
+        ([[IS_EMPTY, SEAT]], "SERIALIZABLE", False),
     ],
 )
 def test_a_result_that_no_serial_order_gives_is_a_warning(check, steps, level, is_wrong):
@@ -152,15 +150,13 @@ def test_a_result_that_no_serial_order_gives_is_a_warning(check, steps, level, i
     assert hazards_of(reports) == ("unlocked_read" if is_wrong else "")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 def test_a_check_before_an_insert_is_told_to_use_a_unique_key(check):
     reports = check(flow_of("enrol", School(), [[IS_EMPTY, SEAT]], example=example))
     assert "add a unique key" in reports[0].warnings[0]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 @pytest.mark.parametrize("free", [2, 100])
 def test_a_later_read_of_another_table_does_not_take_the_blame(check, free):
     steps = [[READ, WRITE], [SEAT, "SELECT count(*) FROM seats WHERE pupil = :pupil"]]
@@ -169,8 +165,7 @@ def test_a_later_read_of_another_table_does_not_take_the_blame(check, free):
     assert "read with FOR UPDATE" in reports[0].warnings[0]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 def test_the_rivals_of_a_refund_are_found_by_the_rows_that_it_restores(check, monkeypatch):
     surveyed = Mock(wraps=rival_examples._commits)
     monkeypatch.setattr(rival_examples, "_commits", surveyed)
@@ -187,8 +182,7 @@ class Office(School):
     name = "office"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 @pytest.mark.parametrize(
     ("steps", "hazard"),
     [
@@ -218,8 +212,7 @@ class Register(SerializableService):
         return Refused("FULL") if state.get("is_closed") else None
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 @pytest.mark.parametrize(
     ("kind", "level", "locks"),
     [
@@ -253,8 +246,7 @@ def test_flows_across_stores_need_locks_at_every_level(check, tmp_path, kind, le
         assert "SERIALIZABLE" not in warning
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 def test_a_read_across_stores_that_fits_either_serial_order_is_no_warning(check, tmp_path):
     services = [Office(), School()]
 
@@ -271,8 +263,7 @@ def test_a_read_across_stores_that_fits_either_serial_order_is_no_warning(check,
     assert hazards_of(check(enrol, others=[close])) == ""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 @pytest.mark.parametrize(
     ("steps", "words"),
     [
@@ -293,8 +284,7 @@ def test_direct_steps_race_within_a_step_and_between_steps(check, steps, words):
     assert words in "".join(warnings)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 @pytest.mark.parametrize("is_direct", [True, False])
 def test_the_undos_of_the_last_step_race_too(check, is_direct):
     giving = [READ.replace("free", "free + 1"), WRITE.replace(" - 1", "")]
@@ -321,7 +311,6 @@ def test_the_undos_of_the_last_step_race_too(check, is_direct):
     assert hazards_of(check(flow, plenty)) == "unlocked_read"
 
 
-@pytest.mark.slow
 def test_examples_race_while_a_web_service_repeats_its_answers(server, tmp_path):
     class Library(WebService):
         name = "library"
@@ -365,8 +354,8 @@ def test_an_undo_is_judged_by_the_rows_that_it_leaves(check, undone, hazard):
     assert hazards_of(check(enrol)) == hazard
 
 
-@pytest.mark.parametrize("check", ["server"], indirect=True)
-@pytest.mark.parametrize("driver", [*map(slow, DRIVERS[:-1]), DRIVERS[-1]])
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
+@pytest.mark.parametrize("driver", DRIVERS)
 def test_examples_race_on_every_kind_of_engine(check, driver):
     engine = new_engine("postgresql:///school?host=/missing", driver, poolclass=None)
     kind = AsyncSchool if engine.dialect.is_async else School
@@ -375,8 +364,7 @@ def test_examples_race_on_every_kind_of_engine(check, driver):
     assert hazards_of(reports) == "unlocked_read"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 def test_examples_race_through_django(check):
     class DjangoSchool(DjangoService):
         name = "school"
@@ -394,7 +382,7 @@ def test_examples_race_through_django(check):
     assert hazards_of(reports) == "unlocked_read"
 
 
-@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("check", [on_postgres("server")], indirect=True)
 def test_a_schema_that_can_run_only_once_costs_a_check_but_fails_none(check, tmp_path):
     (tmp_path / "school.sql").write_text(f"{ONLY_ONCE}; {SCHEMA}")
     reports = check(flow_of("enrol", School(), [[READ, WRITE]], example=example))

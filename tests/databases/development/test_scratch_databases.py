@@ -106,7 +106,6 @@ with app_database(find_url(sys.argv[1]), Path(sys.argv[2]), ordinary_role=True) 
     print(database.name, flush=True)
     os._exit(0)
 """
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

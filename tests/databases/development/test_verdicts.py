@@ -22,7 +22,6 @@ NO_COUNT = "INSERT INTO stock (sku) VALUES (9)"
 REFUSE_IF_NONE = "SELECT 'NO' WHERE NOT EXISTS (TABLE c)"
 BOOK = ("book", "")
 SWEEP = {"parts": ("sweep",)}
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ from raytx import connect
 from raytx.testing.postgres_server import PostgresServer
 from silencing_proxy import SilencingProxy, socket_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.on_ray]
+pytestmark = pytest.mark.needs_ray
 
 CALLERS = 8
 ORDERS_BETWEEN_FAULTS = 16

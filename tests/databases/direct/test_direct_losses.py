@@ -40,7 +40,6 @@ def listed(ops):
     return [(one["key"], one["step"], one["state"]) for one in steps]
 
 
-@pytest.mark.slow
 def test_a_resubmitted_order_takes_its_lost_steps_over(rig, till, ops):
     lose(rig, ops, sleeper)
     assert rig.client
@@ -53,7 +52,6 @@ def test_a_resubmitted_order_takes_its_lost_steps_over(rig, till, ops):
     until(lambda: journal(rig), ["take 10", "undo 10 (90, E_CANCELLED)"])
 
 
-@pytest.mark.slow
 def test_the_audit_names_a_lost_order_with_several_steps_once(rig, till, ops):
     async def two_steps(tx):
         await tx.step("east.hold", 10)
@@ -64,7 +62,6 @@ def test_the_audit_names_a_lost_order_with_several_steps_once(rig, till, ops):
     assert len(ops.audit().differences["east"]) == 1
 
 
-@pytest.mark.slow
 def test_accepting_dropped_receipts_names_the_orders_that_it_strands(rig, till, ops):
     def accept(**options):
         return ops.command("settle", "--accept-loss", "east", **options)
@@ -86,7 +83,6 @@ def test_accepting_dropped_receipts_names_the_orders_that_it_strands(rig, till, 
     assert "stranded" not in accept()
 
 
-@pytest.mark.slow
 def test_a_lost_paid_order_is_neither_charged_again_nor_cancelled(rig, till, ops):
     lose(rig, ops, purchase)
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
@@ -102,7 +98,6 @@ def test_a_lost_paid_order_is_neither_charged_again_nor_cancelled(rig, till, ops
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kinds", [("hold", "add"), ("add", "hold")])
 def test_a_lost_order_is_recognised_although_its_step_has_changed_its_kind(rig, till, ops, kinds):
     requests = {"hold": 10, "add": (0, -10)}
@@ -120,7 +115,6 @@ def test_a_lost_order_is_recognised_although_its_step_has_changed_its_kind(rig, 
     assert rig.balances()[0] == 90
 
 
-@pytest.mark.slow
 def test_an_order_whose_step_a_lost_run_has_undone_cannot_commit(rig, till, ops):
     async def approved(tx):
         await tx.step("east.take", 10)
@@ -138,7 +132,6 @@ def test_an_order_whose_step_a_lost_run_has_undone_cannot_commit(rig, till, ops)
     assert journal(rig) == ["take 10", "undo 10 (90, E_CANCELLED)"]
 
 
-@pytest.mark.slow
 def test_an_old_sleeper_keeps_its_barrier_and_a_lost_step_is_not_undone(rig, till, ops):
     rig.settings = Settings(retention_ms=1_000)
     rig.submit(sleeper, key="order").waiting().answer(WAIT_S)
@@ -235,7 +228,6 @@ class OnAsyncEngine(OnEngine):
     [("pg_terminate_backend", ""), *(("pg_cancel_backend", one) for one in ("", *DRIVERS[1:]))],
 )
 @pytest.mark.postgres_only
-@pytest.mark.slow
 def test_no_card_is_charged_before_a_standby_has_the_step(
     postgres_installed, tmp_path, function, driver
 ):

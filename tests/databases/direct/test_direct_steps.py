@@ -48,7 +48,6 @@ def test_an_abort_undoes_the_steps_newest_first(rig, till, ops):
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 def test_a_sleeping_flow_locks_nothing_and_is_undone_after_a_crash(rig, till, ops):
     rig.submit(sleeper, key="order").waiting().answer(WAIT_S)
     ops.kill()
@@ -196,7 +195,6 @@ def test_only_the_parallel_order_releases_a_card_before_a_parked_undo(order, rig
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 def test_a_retry_lifts_the_quarantine_of_a_commit_handler(rig, till, ops, monkeypatch):
     def crash_in_commit(lane, job):
         if job.command.kind is Kind.COMMIT:
@@ -280,7 +278,6 @@ def test_a_fallback_never_sees_the_changes_of_an_abandoned_step(rig, till, is_lo
         assert outcome.value == 102
 
 
-@pytest.mark.slow
 @pytest.mark.postgres_only
 def test_a_subflow_cannot_make_a_direct_step(rig, till, monkeypatch, caplog):
     async def take_fee(tx, _script: Script) -> None:
@@ -320,7 +317,6 @@ def test_a_deferred_constraint_refuses_the_step(rig):
 
 
 @pytest.mark.postgres_only
-@pytest.mark.slow
 def test_a_server_with_default_settings_will_do(postgres_installed, tmp_path):
     class Notifying(DirectTill):
         def note(self, db, what):

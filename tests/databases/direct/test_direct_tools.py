@@ -178,12 +178,10 @@ class Unlocked(Notifying):
         return balance + amount
 
 
-@pytest.mark.slow
 def test_sound_steps_pass_on_a_server_with_default_settings(check, default_server):
     assert check(default_server, Notifying) == []
 
 
-@pytest.mark.slow
 def test_a_numeric_status_may_rise_with_the_step_and_its_rollback(check, default_server, tmp_path):
     class Numbering(Notifying):
         def prepare_take(self, db, amount: int) -> int:
@@ -199,7 +197,6 @@ def test_a_numeric_status_may_rise_with_the_step_and_its_rollback(check, default
     assert check(default_server, Numbering) == []
 
 
-@pytest.mark.slow
 def test_a_service_with_both_kinds_of_step_passes(check, server):
     class Mixed(Till, Notifying):
         def transact_add(self, db, request: tuple[int, int]) -> None:
@@ -220,6 +217,5 @@ def test_a_service_with_both_kinds_of_step_passes(check, server):
         (Unlocked, "this read takes no lock"),
     ],
 )
-@pytest.mark.slow
 def test_a_mistake_in_a_real_handler_is_found(check, default_server, kind, words):
     assert any(words in text for text in check(default_server, kind))

@@ -34,7 +34,6 @@ def write(engine, name: str = "a") -> None:
         session.commit()
 
 
-@pytest.mark.slow
 @every_driver
 def test_flows_and_queries_need_only_the_engine_and_survive_lost_connections(rig, driver):
     class Teller(DatabaseService):

@@ -93,7 +93,6 @@ def test_django(url, steps_of):
     )
 
 
-@pytest.mark.slow
 def test_a_session_that_is_bound_to_the_handlers_connection(url, steps_of):
     class Core(Plain):
         def transact_work(self, db: sa.Connection, request: int) -> None:

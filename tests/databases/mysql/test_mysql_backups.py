@@ -26,8 +26,6 @@ from polling import WAIT_S, until
 from raytx import DefiniteError
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
 
-pytestmark = pytest.mark.slow
-
 COPIES = int(os.environ.get("COPIES", "1"))
 CUSTOMERS = 4
 PAGE = (ROOT / "docs/how-to/mysql.md").read_text()

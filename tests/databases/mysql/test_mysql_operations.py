@@ -61,7 +61,6 @@ def compared(mysql):
     OnMysql().drop(mysql, OnMysql().url_of(mysql, "compared"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["MySQLdb", "pymysql"])
 def test_operations_and_settings_give_their_usual_results(compared, tmp_path, driver):
     # Other tests install PyMySQL under mysqlclient's name.

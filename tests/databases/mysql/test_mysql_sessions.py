@@ -83,7 +83,6 @@ def own(url):
     return url.replace("//root@", f"//{user}@")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["init_connect", "init_command"])
 @pytest.mark.parametrize(
     ("script", "shown"),

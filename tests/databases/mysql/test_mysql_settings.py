@@ -114,7 +114,6 @@ def test_a_bad_url_is_refused_without_showing_its_password(given, words):
     assert "hunter2" not in message
 
 
-@pytest.mark.slow
 def test_an_ordinary_user_logs_in_with_any_password(url):
     own = new_user(url, password='pä€ "@:/?#%')
     MysqlBank("east", own).check_database()
@@ -138,7 +137,6 @@ def test_a_missing_privilege_is_named(url, grants, words):
     assert " and " not in message
 
 
-@pytest.mark.slow
 def test_tls_verifies_the_certificate_and_the_host(new_mysql, mysql):
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -282,7 +280,6 @@ def check(mysql, server, tmp_path, monkeypatch):
     assert mysql.sql("SHOW DATABASES LIKE 'raytx_test%'") is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "rules"), [("CALL twice()", set()), ("COMMIT", {Rule.ANSWERS, Rule.RUNS})]
 )
@@ -291,7 +288,6 @@ def test_raytx_test_gives_each_service_its_own_kind_of_server(check, mysql, stat
     assert check(statement) == rules
 
 
-@pytest.mark.slow
 def test_raytx_test_takes_any_values_in_a_dump_and_a_url_without_a_database(check, mysql):
     dump = f"""{MYSQL.SCHEMA};
     CREATE TABLE labels (picture blob, advice text);
@@ -316,7 +312,6 @@ def test_raytx_test_explains_its_options(check, options, words):
         check("DO 1", **options)
 
 
-@pytest.mark.slow
 def test_raytx_test_names_a_missing_privilege_and_ignores_the_owners_in_a_dump(check, mysql):
     databases = "ALL ON `raytx_test_%`.*"
     with pytest.raises(DefiniteError, match="XA_RECOVER_ADMIN"):

@@ -7,11 +7,13 @@ import pytest
 from databases.restore_drill import damaged_shop, recover_and_check
 from replicas.programs import say
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 
 
 @pytest.mark.parametrize(
-    "mode", [["--in-process"], pytest.param([], marks=pytest.mark.on_ray)], ids=["process", "ray"]
+    "mode",
+    [["--in-process"], pytest.param([], marks=pytest.mark.needs_ray)],
+    ids=["process", "ray"],
 )
 def test_a_restore_in_a_batch_of_500_takes_at_most_eight_commands(mode, tmp_path, monkeypatch):
     with damaged_shop(tmp_path, monkeypatch, 500, *mode) as drill:

@@ -12,7 +12,6 @@ from raytx.storage.engines import place_at
 pytestmark = pytest.mark.each_dialect
 
 
-@pytest.mark.slow
 def test_the_audit_passes_under_load_and_runs_the_services_own_checks(rig, ops):
     def total(db, rows, *, purged):
         assert (list(rows), purged) == ([], True)
@@ -42,7 +41,6 @@ def test_commits_and_receipts_are_compared_in_both_directions(rig, ops):
     assert ops.audit().differences == {"east": [aborted, committed]}
 
 
-@pytest.mark.slow
 def test_work_that_the_log_has_lost_is_reported_once_its_backup_has_started(rig, ops):
     rig.run(transfer, 1)
     assert "the database of DatabaseService 'east'" in ops.back_up().left_out

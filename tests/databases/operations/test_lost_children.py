@@ -60,7 +60,6 @@ def run_to_the_end(data, text) -> None:
         until(commits, TRANSACTIONS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("second_input", ["first", "another"])
 def test_no_child_repeats_its_sql_after_a_restore(postgres, tmp_path, monkeypatch, second_input):
     url = new_database(postgres, "CREATE TABLE notes (text text)")

@@ -37,7 +37,6 @@ def lose_order(rig, ops):
     ops.restore()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cents", [10, 11])
 def test_a_lost_key_with_another_input_is_parked(rig, ops, cents):
     lose_order(rig, ops)
@@ -106,7 +105,6 @@ def release_0_3(monkeypatch):
         yield
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("note", [1, 2])
 @pytest.mark.postgres_only
 def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
@@ -134,7 +132,6 @@ def back_up_before_next_commit(ops, patch):
     patch.setattr(FlowDriver, "_commit", back_up_and_commit)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("has_id", [False, True])
 @pytest.mark.postgres_only
@@ -159,7 +156,6 @@ def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_o
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_id", [False, True])
 def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
     rig, ops, monkeypatch, has_id
@@ -209,7 +205,6 @@ def test_a_vote_of_release_0_3_keeps_its_order_from_being_prepared_again(rig):
         assert db.find("key")[:2] == new[:2]
 
 
-@pytest.mark.slow
 def test_a_lost_key_cannot_commit_on_a_path_without_its_databases(rig, ops):
     async def elsewhere(tx):
         await tx.step("points.earn", 5)
@@ -341,7 +336,6 @@ def test_the_start_after_a_failover_outlasts_the_sessions_of_a_dead_machine(rig,
         assert rig.run(transfer, 1).committed
 
 
-@pytest.mark.slow
 def test_settle_needs_only_the_log_and_the_urls(rig, ops, monkeypatch):
     def broken(_):
         raise config_error("the app needs MAIL_SENDER", "app")
@@ -357,7 +351,6 @@ def test_settle_needs_only_the_log_and_the_urls(rig, ops, monkeypatch):
     assert rig.balances() == [90, 110]
 
 
-@pytest.mark.slow
 def test_a_seal_whose_vote_is_in_another_database_of_the_server_is_parked(rig, ops):
     with ops.stalled("west", function=purchase):
         ops.kill()

@@ -21,7 +21,6 @@ def impatient(monkeypatch):
         monkeypatch.setattr(f"raytx.{module}.VOTE_AGE_MS_MAX", 0)
 
 
-@pytest.mark.slow
 def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog, monkeypatch):
     # Each round waits for most of a second, and the stop ends with the last vote.
     handles = [rig.submit(transfer, 1, number % 10, key=str(number)) for number in range(40)]
@@ -37,7 +36,6 @@ def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog, monkeypat
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
     returned = []
     rig.east.lock_timeout_ms = 50_000
@@ -65,7 +63,6 @@ def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
     assert rig.run(late, key="order").committed
 
 
-@pytest.mark.slow
 def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatch):
     monkeypatch.setattr("raytx.deploy.databases.open_votes.VOTES_S_MAX", 0)
     with ops.stalled("west") as transaction:

@@ -46,8 +46,7 @@ def leaks(*folders):
     return [one for one in files if CANARY.encode() in one.read_bytes()]
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server, tmp_path):
     url = new_database(server).replace("@", f":{CANARY}@")
 
@@ -83,7 +82,6 @@ def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server
     assert leaks(tmp_path) == []
 
 
-@pytest.mark.slow
 def test_no_error_has_the_password(rig, ops, tmp_path, caplog):
     rig.east.url = rig.urls[0].replace("@", f":{CANARY}@")
     rig.run(purchase)

@@ -18,7 +18,6 @@ def outcome(rig):
     return rig.submit(rig.functions["purchase"], key="order").applied().answer(WAIT_S)
 
 
-@pytest.mark.slow
 def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handler(rig, ops):
     ops.lose_decision("west")
     assert ops.await_parking().code == "E_FAILOVER"
@@ -35,7 +34,6 @@ def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handle
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 def test_reconcile_settles_audits_and_finishes_a_half_committed_order(rig, ops):
     ops.lose_decision("west")
     ops.await_parking()
@@ -140,7 +138,6 @@ def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_vote
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 @pytest.mark.postgres_only
 def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):
     async def later(tx):

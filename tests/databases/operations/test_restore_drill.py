@@ -5,10 +5,11 @@ import pytest
 from databases.restore_drill import book_errors, damaged_shop, recover_and_check
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("postgres_installed")
 @pytest.mark.parametrize(
-    "mode", [["--in-process"], pytest.param([], marks=pytest.mark.on_ray)], ids=["process", "ray"]
+    "mode",
+    [["--in-process"], pytest.param([], marks=pytest.mark.needs_ray)],
+    ids=["process", "ray"],
 )
 def test_the_printed_steps_lead_to_exact_books(mode, tmp_path, monkeypatch):
     with damaged_shop(tmp_path, monkeypatch, 20, *mode) as drill:

@@ -53,7 +53,6 @@ def test_an_ordinary_role_needs_only_its_tables_and_the_receipts(rig):
     assert rig.run(transfer, 1).value == [101, 99]
 
 
-@pytest.mark.slow
 def test_a_pooler_in_transaction_mode_works_and_keeps_its_sessions_unchanged(rig):
     async def escape(tx):
         await tx.step("east.run", ["ROLLBACK", "UPDATE accounts SET balance = 0"])

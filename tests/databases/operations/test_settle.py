@@ -18,7 +18,6 @@ def fates(result):
     return [(one["service"], one["fate"], one["is_finished"]) for one in result["votes"]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_an_undecided_flow_is_aborted_everywhere(rig, ops, postgres_url, is_shared):
     rig.data = postgres_url if is_shared else rig.data
@@ -47,7 +46,6 @@ def test_settling_does_not_disturb_a_busy_deployment(rig, ops):
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 def test_an_unavailable_or_wrong_database_keeps_no_other_one_locked(rig, ops):
     with ops.stalled("east", "west"):
         ops.kill()
@@ -74,7 +72,6 @@ def test_the_sessions_of_a_frozen_process_are_ended(rig, ops):
             frozen.commit()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_declared", [True, False])
 def test_a_receipt_proves_the_commit_that_the_log_has_lost(rig, ops, is_declared):
     transaction = ops.lose_decision("west")
@@ -89,7 +86,6 @@ def test_a_receipt_proves_the_commit_that_the_log_has_lost(rig, ops, is_declared
     assert rig.balances() == [90, 110]
 
 
-@pytest.mark.slow
 def test_a_lost_decision_without_a_receipt_needs_a_choice(rig, ops):
     transaction = ops.lose_decision("east", "west")
     assert "may have lost its decision" in ops.command("settle", exit_code=1, as_json=False)
@@ -122,7 +118,6 @@ def test_the_vote_of_a_restored_sleeper_needs_a_choice(rig, ops):
     assert ops.stored().sleeper
 
 
-@pytest.mark.slow
 def test_an_unknown_vote_can_be_rolled_back_while_the_deployment_runs(rig, ops):
     assert rig.client
     ops.back_up()
@@ -135,7 +130,6 @@ def test_an_unknown_vote_can_be_rolled_back_while_the_deployment_runs(rig, ops):
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
 def test_a_restored_database_serves_again_once_its_loss_is_accepted(rig, ops, is_running):
     rig.run(purchase)
@@ -167,7 +161,6 @@ def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved
     assert ops.violations() == []
 
 
-@pytest.mark.slow
 def test_no_vote_is_rolled_back_while_a_database_that_may_have_its_receipt_is_down(rig, ops):
     transaction = ops.lose_decision("west")
     rig.east.url = rig.dialect.NOWHERE

@@ -89,7 +89,7 @@ def work_to_answer(data: Path) -> list[object]:
     return [] if found["next"].startswith("wait") else found["parked"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_provider_charges_nobody_twice(tmp_path: Path) -> None:
     data, restored, backup, books = (tmp_path / one for one in ("data", "new", "backup", "books"))
     books.mkdir()

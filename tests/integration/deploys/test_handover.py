@@ -25,12 +25,13 @@ from integration.releases import (
     pids_of,
     release_of,
 )
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import connect
 from raytx.deploy.reloads.reload_requests import wanted_code
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 NAPS = "    return (await tx", "    await tx.sleep(timedelta(seconds=0.5))\n    return (await tx"
 FAILS_IN_ACTOR = "assert not in_new_actor(), 'not here'"
@@ -54,7 +55,7 @@ def releases(
         found.raytx("down")
 
 
-@pytest.mark.parametrize("releases", ["sqlite", "postgres"], indirect=True)
+@pytest.mark.parametrize("releases", ["sqlite", on_postgres("postgres")], indirect=True)
 def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) -> None:
     first = releases.place.running()
     with connect(releases.data) as client, callers(client):

@@ -193,7 +193,7 @@ def test_an_unstored_change_fails_a_scenario_and_the_contract_check(mode):
     assert [one.rule for one in report.findings] == broken_rules
 
 
-@pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.needs_ray)])
 def test_an_unstored_change_aborts_its_order(tmp_path, in_process):
     with connect(tmp_path, app=f"{__name__}:plain_app", in_process=in_process) as client:
         outcome = client.submit("errand", Errand(way="counter.forget")).applied().answer()

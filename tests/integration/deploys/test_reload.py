@@ -16,7 +16,7 @@ from raytx.deploy.reloads import reload
 from raytx.storage.data_directory import DataDirectory
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 APP = """
 import asyncio
 from pathlib import Path

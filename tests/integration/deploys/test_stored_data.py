@@ -14,7 +14,7 @@ from stored_data import clinic
 from stored_data.clinic import ANN, BOB, settle
 from stored_data.erasing import places_of
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 MIGRATION = """
 def to_cents(key, value):

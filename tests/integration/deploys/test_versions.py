@@ -18,7 +18,7 @@ from raytx.admin.audit.auditor import audit
 from raytx.admin.timeline.history import timeline
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_concurrent_saga_versions_each_finish_under_their_own_definition(
     head: None, tmp_path: Path, occurred: Any
 ) -> None:

@@ -18,7 +18,6 @@ import pytest
 
 from child_processes import ChildProcess
 from integration.console_browser import (
-    CHROMIUM,
     DESK,
     PHONE,
     follow,
@@ -34,11 +33,7 @@ from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.storage.engines import place_at
 
-pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed"),
-]
+pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("browser_installed")]
 VERIFY_AT = "https://bank.example/verify"
 LARGE = order(card="3ds", price_minor=60_000, country="IE")
 FORGOTTEN = order(card="forgotten", price_minor=70_000, lot=2)

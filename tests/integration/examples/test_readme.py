@@ -100,7 +100,7 @@ def test_the_web_app_waits_for_a_deployment_that_starts_after_it(tmp_path: Path)
     assert printed == ["{'paid': True, 'code': ''}"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_commands_on_ray_print_the_output_shown(tmp_path: Path) -> None:
     write_examples(tmp_path)
     page = (ROOT / "docs/how-to/use-with-ray.md").read_text()
@@ -118,7 +118,7 @@ def test_the_commands_on_ray_print_the_output_shown(tmp_path: Path) -> None:
         raise
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path: Path) -> None:
     write_examples(tmp_path)
     first = EXAMPLES["approvals"]
@@ -184,13 +184,13 @@ def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(
         assert run(tmp_path, "-c", SHOP) == ["OUT_OF_STOCK"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_travel_agency_runs_on_ray(tmp_path: Path) -> None:
     write_examples(tmp_path)
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_readme_runs_the_shop_on_ray_through_faults(tmp_path: Path) -> None:
     shorter = {"200 --duration 60": "20 --duration 8", "10s..20s": "1s..2s"}
     shorter |= {"30s": "3s", "40s..50s": "4s..8s"}
@@ -203,7 +203,7 @@ def test_the_readme_runs_the_shop_on_ray_through_faults(tmp_path: Path) -> None:
     assert "kill=log" in (tmp_path / "study.html").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_driver_prints_the_output_shown_and_has_recovered_an_order(tmp_path: Path) -> None:
     _, *shown = block_with("shop_driver.py").splitlines()
     assert run(tmp_path, str(ROOT / "docs/examples/shop_driver.py")) == shown

@@ -35,7 +35,7 @@ def python(*arguments: str) -> str:
     return ended.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_sql_example_survives_a_kill_under_load(head, postgres_url, tmp_path, monkeypatch):
     (tmp_path / "sell.py").write_text(FILES["sell.py"])
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))

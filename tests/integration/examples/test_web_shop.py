@@ -24,7 +24,7 @@ from raytx import Settings, connect
 from raytx.loadgen.chaos.find_processes import Targets
 from signals import send_signal
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("postgres_installed")]
 
 FOLDER = ROOT / "docs/examples/web_shop"
 ORDERS = int(os.environ.get("RAYTX_WEB_ORDERS", "160"))

@@ -223,7 +223,7 @@ def test_children_are_shown_with_their_states(raytx_client):
     assert "PREPARING parked E_SERVICE_ERROR" in command(raytx_client, "show", "top")
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @pytest.mark.parametrize("path", ["../trip.py", "./../below/..//trip.py", "link/../trip.py"])
 def test_a_script_runs_however_its_path_is_spelt(tmp_path, path):
     write_examples(tmp_path)

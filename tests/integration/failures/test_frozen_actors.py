@@ -12,7 +12,7 @@ from raytx import Settings, connect
 from raytx.patience import stretched
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 STUCK_S = 2
 BOOKS = {

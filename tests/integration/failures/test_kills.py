@@ -17,7 +17,7 @@ from polling import WAIT_S, until
 from raytx import DefiniteError, Settings
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 ORDERS = 300
 ROLES = ["orchestrator", "log", "inventory", "payment", "shipping", "notification"]

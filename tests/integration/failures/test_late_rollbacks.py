@@ -10,6 +10,7 @@ import pytest
 from integration.failures.hotel_desk import APP, let_arrive, run, start, still_open
 from integration.hotel_app import Stay, book_and_greet
 from integration.set_ups import deployed
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import App, Operator, Settings, TransactionQuery, connect
 from raytx.actors.runtime.inquiries import late_rollbacks
@@ -23,8 +24,8 @@ from stored_data.erasing import places_of
 KEY = "by_reference/sdk_thread"
 GUEST = "ann@example.org"
 DAY_MS = 86_400_000
-on_sqlite = pytest.mark.parametrize("hotel", ["sqlite"], indirect=True)
-on_postgres = pytest.mark.parametrize("hotel", ["postgres"], indirect=True)
+in_sqlite = pytest.mark.parametrize("hotel", ["sqlite"], indirect=True)
+in_postgres = pytest.mark.parametrize("hotel", [on_postgres("postgres")], indirect=True)
 
 
 class HotelWithClock:
@@ -74,7 +75,7 @@ class HotelWithClock:
         assert audit.exit_code == 0, audit.output
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", on_postgres("postgres")])
 def hotel(request, tmp_path, monkeypatch):
     is_shared = request.param == "postgres"
     data = request.getfixturevalue("postgres_url") if is_shared else str(tmp_path / "data")
@@ -92,7 +93,7 @@ def hotel(request, tmp_path, monkeypatch):
     hotel.client._close_and_log(0)
 
 
-@on_postgres
+@in_postgres
 def test_the_last_rollback_survives_a_restart_and_is_no_problem(hotel):
     hotel.abort()
     hotel.start()
@@ -106,7 +107,7 @@ def test_the_last_rollback_survives_a_restart_and_is_no_problem(hotel):
     assert (hotel.rollbacks(), hotel.books.rooms()) == (4, [])
 
 
-@on_postgres
+@in_postgres
 def test_a_late_rollback_outlasts_an_outage_but_not_for_ever(hotel, caplog, monkeypatch):
     monkeypatch.setattr(late_requests, "TRIES_MIN", 3)
     hotel.abort()
@@ -143,7 +144,7 @@ def test_an_erasure_returns_at_once_and_completes_after_the_last_rollback(hotel,
     hotel.assert_audit_passes()
 
 
-@on_sqlite
+@in_sqlite
 def test_the_command_says_what_remains_and_erases_the_rest(hotel):
     hotel.abort()
     hotel.sell("other")
@@ -157,7 +158,7 @@ def test_the_command_says_what_remains_and_erases_the_rest(hotel):
     assert "forget_later" in run(hotel.client, "raytx acts").output
 
 
-@on_sqlite
+@in_sqlite
 def test_a_redrive_does_not_copy_an_input_that_is_about_to_be_erased(hotel):
     hotel.abort()
     hotel.forget()
@@ -166,7 +167,7 @@ def test_a_redrive_does_not_copy_an_input_that_is_about_to_be_erased(hotel):
     assert len(hotel.books.calls("prepare")) == 1
 
 
-@on_sqlite
+@in_sqlite
 def test_the_rebuild_for_the_last_person_also_covers_a_pending_erasure(hotel):
     hotel.abort()
     hotel.sell("last")
@@ -189,7 +190,7 @@ def test_a_backup_keeps_a_pending_erasure(hotel, tmp_path):
     assert hotel.books.rooms() == []
 
 
-@on_sqlite
+@in_sqlite
 def test_the_abandoned_step_of_a_committed_flow_postpones_its_erasure(hotel):
     hotel.books = start(hotel.client, "without_room", hotel.folder / GUEST, "sdk_thread")
     until(lambda: still_open(hotel.client), [])
@@ -202,7 +203,7 @@ def test_the_abandoned_step_of_a_committed_flow_postpones_its_erasure(hotel):
     assert hotel.books.rooms() == []
 
 
-@on_sqlite
+@in_sqlite
 def test_a_removed_service_postpones_an_erasure_for_a_day(hotel):
     hotel.abort()
     hotel.start(App(flows=[book_and_greet]))
@@ -211,7 +212,7 @@ def test_a_removed_service_postpones_an_erasure_for_a_day(hotel):
     until(hotel.knows_guest, expected=False)
 
 
-@on_sqlite
+@in_sqlite
 def test_a_paused_deployment_gives_no_late_rollback_up(hotel, monkeypatch):
     monkeypatch.setattr(late_requests, "TRIES_MIN", 1)
     hotel.abort()
@@ -224,7 +225,7 @@ def test_a_paused_deployment_gives_no_late_rollback_up(hotel, monkeypatch):
     until(hotel.books.rooms, [])
 
 
-@on_sqlite
+@in_sqlite
 def test_an_order_outlasts_the_retention_period_until_its_last_rollback(hotel):
     hotel.start(retention_ms=1_000)
     hotel.abort()
@@ -242,7 +243,7 @@ def test_an_order_outlasts_the_retention_period_until_its_last_rollback(hotel):
     hotel.assert_audit_passes()
 
 
-@on_sqlite
+@in_sqlite
 def test_a_flow_that_aborts_after_a_long_sleep_keeps_its_late_rollbacks(hotel):
     hotel.start(retention_ms=1_000)
     hotel.books = start(hotel.client, "sleeping", hotel.folder / GUEST, "sdk_thread")
@@ -261,7 +262,7 @@ def test_a_flow_that_aborts_after_a_long_sleep_keeps_its_late_rollbacks(hotel):
     until(lambda: hotel.has_in_log("sleeping/sdk_thread"), expected=False)
 
 
-@on_postgres
+@in_postgres
 def test_a_hold_that_a_sleeping_flow_cannot_release_is_logged(hotel, tmp_path, caplog):
     """Its step is parked only after the decision, which may be months away."""
     hotel.books = start(hotel.client, "sleeping_without_keys", tmp_path, "lost")

@@ -16,7 +16,7 @@ from raytx.admin.data.backup import back_up
 from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 APP = "integration.quick_cards_app:app"
 SETTINGS = Settings(shards=2)
 

@@ -12,6 +12,7 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import (
     Abort,
@@ -193,7 +194,7 @@ def test_a_move_to_postgresql_and_back_is_no_loss(data, postgres_url):
     assert losses(data) == 0
 
 
-@pytest.mark.parametrize("engine", ["sqlite", "postgres"])
+@pytest.mark.parametrize("engine", ["sqlite", on_postgres("postgres")])
 def test_new_data_at_an_old_location_is_no_loss_and_has_other_keys(data, engine, request):
     if engine == "postgres":
         data = request.getfixturevalue("postgres_url")
@@ -210,7 +211,7 @@ def test_machines_that_take_turns_see_no_loss(data, home):
     assert losses(data) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @pytest.mark.usefixtures("home", "postgres_installed")
 def test_a_failover_that_turns_out_to_be_lossless_raises_no_later_alarm():
     with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:

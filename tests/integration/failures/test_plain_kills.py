@@ -14,7 +14,7 @@ from manual import EXAMPLES
 from polling import WAIT_S, until
 from raytx.loadgen.chaos.ray_cluster import free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 APP = """
 import os

@@ -15,6 +15,7 @@ from child_processes import ChildProcess
 from databases.banks import new_database, sql
 from integration.load_command import COMMAND, raytx
 from integration.shop import APP, order, running
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import (
     App,
@@ -39,7 +40,9 @@ BOOKS = {
 }
 
 
-@pytest.fixture(params=["one process", pytest.param("Ray", marks=pytest.mark.slow)])
+@pytest.fixture(
+    params=[on_postgres("one process"), pytest.param("Ray", marks=pytest.mark.needs_ray)]
+)
 def start(request, tmp_path):
     """Start a stocked shop, always on the same data: in PostgreSQL, or on Ray in a directory."""
     if request.param == "Ray":
@@ -160,7 +163,7 @@ def test_a_second_connect_says_which_settings_do_not_apply(start, caplog):
             connect(start.data, settings=settings)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @pytest.mark.parametrize("ending", [None, signal.SIGINT, signal.SIGTERM])
 def test_a_load_leaves_the_faults_as_it_found_them(postgres_url, ending):
     found = {"payment": {"latency_ms": 1}}

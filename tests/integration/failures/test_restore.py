@@ -296,7 +296,7 @@ def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
     assert len(place_at(billing.data).losses()) == losses
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_paused_start_answers_questions_and_continues_nothing(
     billing: Billing, monkeypatch
 ) -> None:

@@ -159,7 +159,7 @@ def generated(seed: int) -> list[str]:
     return [*(move for one in phases for move in rng.sample(one, len(one))), "approve", "time"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @pytest.mark.parametrize(
     ("billing", "seed", "follows_advice"),
     [("sqlite", 1, True), ("sqlite", 2, False), ("postgres", 1, True)],

@@ -37,7 +37,7 @@ def once_it_may(shop: Shop, data: dict[str, object]) -> Outcome:
             time.sleep(refused.retry_after_ms / 1_000)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[..., Shop]) -> None:
     # A flow would be admitted, because it may have a fallback.
     shop = shop_of(SETTINGS, app="raytx.actors.shop.saga:app")

@@ -14,7 +14,7 @@ from raytx import Settings
 STUCK_MS = 5_000
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_stuck_service_and_a_stuck_shard_are_restarted(
     head: None, tmp_path: Path, occurred
 ) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from integration.load_command import raytx
 from integration.shop import APP, open_shop, order
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import DefiniteError, FaultSettings, Settings, connect
 from raytx.definitions.settings import Transport
@@ -22,9 +23,9 @@ ACTORS = ["log", "shard-0", "service-payment"]
 @pytest.fixture(
     scope="module",
     params=[
-        "one process",
-        pytest.param(Transport.DIRECT, marks=pytest.mark.slow),
-        pytest.param(Transport.RAY, marks=pytest.mark.slow),
+        on_postgres("one process"),
+        pytest.param(Transport.DIRECT, marks=pytest.mark.needs_ray),
+        pytest.param(Transport.RAY, marks=pytest.mark.needs_ray),
     ],
 )
 def shop(request, tmp_path_factory):

@@ -21,7 +21,7 @@ from raytx import Settings
 from raytx.loadgen.clients.history import read_history
 from raytx.testing.disk.sync_shim import can_build
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 COMMAND = [sys.executable, "-m", "raytx.cli.main"]
 

@@ -26,7 +26,7 @@ def without_numbers(text):
     return re.sub(r"[\d ]+", "", text)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
     ended = subprocess.run(
         [sys.executable, "-c", DEMO, "demo", "--data", tmp_path / "data"],

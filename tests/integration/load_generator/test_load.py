@@ -43,7 +43,7 @@ def write_trace(path, orders=120):
     path.write_text("".join(lines))
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_trace_with_returns_can_be_replayed_twice_on_one_directory(head, tmp_path):
     trace = tmp_path / "trace.csv"
     data = tmp_path / "data"
@@ -87,7 +87,7 @@ def test_a_trace_with_returns_can_be_replayed_twice_on_one_directory(head, tmp_p
         ].keys()
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(tmp_path):
     ended = raytx(
         "load",

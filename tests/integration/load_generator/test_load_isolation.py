@@ -13,7 +13,7 @@ from raytx.loadgen.checker.stores import open_stores
 from raytx.loadgen.results.schema import LoadResult
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @pytest.mark.parametrize(("name", "is_isolated"), [("app", True), ("compensating_app", False)])
 def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_isolated):
     data = tmp_path / "data"

@@ -19,7 +19,7 @@ def loaded(*arguments):
     return LoadResult.model_validate_json(ended.stdout)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_sweep_audits_a_run_for_each_combination(head, tmp_path):
     saved = tmp_path / "sweep.json"
     options = "--concurrency", "1,8", "--shards", "1,2", "--orders", 40, "--save", saved
@@ -37,7 +37,7 @@ def test_a_sweep_audits_a_run_for_each_combination(head, tmp_path):
     assert "run 4 of 4" in ended.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
     saved = tmp_path / "result.json"
     page = tmp_path / "report.html"
@@ -83,7 +83,7 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
     assert found.cpu_us_per_order["client"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples(head, tmp_path):
     arrivals = tmp_path / "arrivals.csv"
     arrivals.write_text("second,count\n0,40\n1,80\n")
@@ -101,7 +101,7 @@ def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples
         assert set(found.aborted_by_code) <= {"OUT_OF_STOCK", "INSUFFICIENT_FUNDS", "UNDELIVERABLE"}
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_driver_process_that_fails_ends_the_run_with_its_error(tmp_path):
     plan = LoadPlan(data=tmp_path / "nobody", app="raytx.actors.shop:app", orders=4, processes=2)
     with (

@@ -16,7 +16,7 @@ from raytx.loadgen import run_load
 from raytx.wire.statuses import read_statuses
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_shop_on_ray_keeps_its_books_through_every_kind_of_fault(tmp_path):
     faults = [
         "0.5s..2s:partition=payment",
@@ -53,7 +53,7 @@ def test_a_provider_is_charged_once_for_each_order_through_partitions(postgres_u
     assert [fault.kind for fault in result.timeline] == ["simulated", "lost_replies", "partition"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_killed_load_leaves_no_fault_on(postgres_url):
     def faults_on():
         statuses = read_statuses(client.deployment.statuses())
@@ -74,7 +74,7 @@ def test_a_killed_load_leaves_no_fault_on(postgres_url):
         assert load.wait() == -9
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_example_study_compares_both_policies_and_draws_its_plot(tmp_path):
     script = ROOT / "docs/examples/resilience_study.py"
     done = subprocess.run(

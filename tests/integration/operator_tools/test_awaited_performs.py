@@ -174,7 +174,7 @@ def test_a_restart_does_not_end_the_hanging_thread_of_a_paused_call(office):
     check_cancel_awaits_hanging_thread(office, office.restart)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_on_ray_a_crash_of_the_shard_does_not_end_a_hanging_thread(head, tmp_path):
     def kill_shards():
         for status in office.client.deployment.statuses():
@@ -356,7 +356,7 @@ def test_a_restored_flow_keeps_its_protection_and_pays_once(office):
     assert office.bank.payouts() == 1
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_on_ray_neither_a_cancel_nor_crashes_abort_an_unanswered_call(head, tmp_path):
     office = Office(tmp_path)
     with running(office.data, APP) as office.client:

@@ -231,7 +231,7 @@ def test_the_deploy_check_reads_the_stored_inputs(office, name, model, problem):
     assert any(problem in message for message in obstacles(flows))
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_child_that_the_code_refuses_parks_the_batch_but_delays_no_other(office, monkeypatch):
     def check(sagas, request, real=admission.check):
         if request.key == "renew/ann":

@@ -113,7 +113,7 @@ def test_on_postgresql(tmp_path, postgres_url):
         assert market.client.lookup(key="ann").outcome(WAIT_S).committed
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 @pytest.mark.parametrize("call", ["pay", "capture"])
 def test_on_ray_a_crash_of_the_shard_does_not_end_a_call(head, tmp_path, call):
     def kill_shards():

@@ -7,7 +7,6 @@ from contextlib import ExitStack, closing
 import pytest
 
 from integration.console_browser import (
-    CHROMIUM,
     DESK,
     PHONE,
     expect,
@@ -23,14 +22,9 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.data_directory import DataDirectory
 
-pytest.importorskip(
-    "playwright.sync_api", reason="the console's test in a browser needs playwright"
-)
 APP = "integration.console_app:app"
 
-pytestmark = pytest.mark.skipif(
-    CHROMIUM is None, reason="no Chromium is installed (apt-get install chromium)"
-)
+pytestmark = pytest.mark.usefixtures("browser_installed")
 
 
 def found(data, **query):
@@ -108,7 +102,7 @@ def resolve_the_other(page, letters):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_an_operator_can_list_filter_open_retry_and_resolve(head, tmp_path):
     data = tmp_path / "data"
     with ExitStack() as deployment:

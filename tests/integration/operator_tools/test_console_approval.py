@@ -6,14 +6,7 @@ import json
 
 import pytest
 
-from integration.console_browser import (
-    CHROMIUM,
-    PHONE,
-    follow,
-    opened_page,
-    running_browser,
-    running_console,
-)
+from integration.console_browser import PHONE, follow, opened_page, running_browser, running_console
 from integration.shop import running
 from polling import WAIT_S
 from raytx import OutcomeKind, Settings
@@ -23,11 +16,7 @@ from raytx.storage.data_directory import DataDirectory
 from unit.cli.operator_commands import run
 from unit.console import market
 
-pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed"),
-]
+pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("browser_installed")]
 
 
 def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_path):

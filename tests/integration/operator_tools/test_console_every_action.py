@@ -216,7 +216,7 @@ def test_on_postgresql_nobody_pays_twice(tmp_path, postgres_url, monkeypatch):
         assert market.find(state="committed")
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_on_ray_nobody_pays_twice(head, tmp_path):
     market = SellersMarket(tmp_path)
     with running(market.data, APP) as market.client:

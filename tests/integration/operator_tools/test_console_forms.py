@@ -5,15 +5,7 @@ import time
 
 import pytest
 
-from integration.console_browser import (
-    CHROMIUM,
-    PHONE,
-    expect,
-    follow,
-    opened_page,
-    running_browser,
-    serving,
-)
+from integration.console_browser import PHONE, expect, follow, opened_page, running_browser, serving
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.queries import Queries
 from raytx.console.security import Access
@@ -34,8 +26,7 @@ from unit.console.site import (
     write_log,
 )
 
-pytest.importorskip("playwright.sync_api", reason="these tests need playwright")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
+pytestmark = pytest.mark.usefixtures("browser_installed")
 REASON = "checked by 👩‍💻"
 ABORTED = transaction_id(0)
 PARKED = transaction_id(2)

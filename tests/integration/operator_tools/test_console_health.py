@@ -10,14 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from typer.testing import CliRunner
 
-from integration.console_browser import (
-    CHROMIUM,
-    expect,
-    follow,
-    opened_page,
-    running_browser,
-    serving,
-)
+from integration.console_browser import expect, follow, opened_page, running_browser, serving
 from integration.shop import APP, open_shop, order
 from polling import WAIT_S, until
 from raytx import FaultSettings, Settings
@@ -41,13 +34,7 @@ from unit.console.site import (
     write_log,
 )
 
-pytest.importorskip(
-    "playwright.sync_api", reason="the console's test in a browser needs playwright"
-)
-pytest.importorskip("uvicorn")
-pytestmark = pytest.mark.skipif(
-    CHROMIUM is None, reason="no Chromium is installed (apt-get install chromium)"
-)
+pytestmark = pytest.mark.usefixtures("browser_installed")
 ORDERS = 12
 PAGES = ("/services", "/", "/transactions", "/waiting", "/parked", "/shards", "/acts")
 # One edge of each element that matches a selector. The headers of cards are hidden.

@@ -2,12 +2,11 @@
 
 import pytest
 
-from integration.console_browser import CHROMIUM, expect, follow, running_browser
+from integration.console_browser import expect, follow, running_browser
 from integration.desk_rig import opened_desk
 from polling import WAIT_S, until
 
-pytest.importorskip("playwright.sync_api", reason="these tests need playwright")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
+pytestmark = pytest.mark.usefixtures("browser_installed")
 
 
 @pytest.fixture(scope="module")

@@ -5,13 +5,13 @@ import re
 
 import pytest
 
-from integration.console_browser import CHROMIUM, expect, follow, running_browser
+from integration.console_browser import expect, follow, running_browser
 from integration.desk_rig import opened_desk
+from needs import on_postgres
 from polling import until
 from raytx import TransactionQuery
 
-pytest.importorskip("playwright.sync_api", reason="these tests need playwright")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
+pytestmark = pytest.mark.usefixtures("browser_installed")
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +20,7 @@ def browser():
         yield browser
 
 
-@pytest.fixture(params=["directory", "postgresql"])
+@pytest.fixture(params=["directory", on_postgres("postgresql")])
 def desk(request):
     with opened_desk(request, request.param) as desk:
         yield desk

@@ -2,19 +2,11 @@
 
 import pytest
 
-from integration.console_browser import (
-    CHROMIUM,
-    expect,
-    follow,
-    opened_page,
-    running_browser,
-    serving,
-)
+from integration.console_browser import expect, follow, opened_page, running_browser, serving
 from integration.sellers_rig import SellersMarket
 from polling import WAIT_S, until
 
-pytest.importorskip("playwright.sync_api", reason="these tests need playwright")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
+pytestmark = pytest.mark.usefixtures("browser_installed")
 FORGOTTEN = "E_KEY_FORGOTTEN"
 STATEMENTS = ["It was carried out…", "It was not…"]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from integration.console_browser import (
-    CHROMIUM,
     PHONE,
     WAIT_MS,
     expect,
@@ -22,13 +21,7 @@ from raytx.storage.data_directory import DataDirectory
 from raytx.web_safety.token_file import AccessToken
 from unit.console.site import ConsoleSite, attach, transaction_id, usual_records, write_log
 
-pytest.importorskip(
-    "playwright.sync_api", reason="the console's test in a browser needs playwright"
-)
-pytest.importorskip("uvicorn")
-pytestmark = pytest.mark.skipif(
-    CHROMIUM is None, reason="no Chromium is installed (apt-get install chromium)"
-)
+pytestmark = pytest.mark.usefixtures("browser_installed")
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +77,7 @@ def test_pages_update_themselves_without_disturbing_the_reader(site, address, br
         expect(box).to_have_count(0)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_link_from_another_site_keeps_the_session(site, address, browser):
     with opened_page(browser, address) as page:
         page.goto("/login?next=/acts")
@@ -98,7 +91,7 @@ def test_a_link_from_another_site_keeps_the_session(site, address, browser):
         expect(page.locator(".user a")).to_have_text("ann")
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_console_works_without_javascript(site, address, browser):
     site.link.attach()
     site.link.answers["resolve"] = {
@@ -121,7 +114,7 @@ def test_the_console_works_without_javascript(site, address, browser):
         assert site.link.requested[0][1]["reason"] == "by hand"
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_times_are_shown_in_the_browsers_zone(site, address, browser):
     with opened_page(browser, address, timezone_id="Africa/Nairobi") as page:
         page.goto(f"/transactions/{transaction_id(0)}")
@@ -134,7 +127,7 @@ def test_times_are_shown_in_the_browsers_zone(site, address, browser):
         assert len(loaded) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_long_texts_and_dates_fit_a_phone(site, address, browser):
     attach(site)
     with opened_page(browser, address) as page:

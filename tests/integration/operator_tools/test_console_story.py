@@ -4,17 +4,13 @@ import json
 
 import pytest
 
-from integration.console_browser import CHROMIUM, opened_page, running_browser, running_console
+from integration.console_browser import opened_page, running_browser, running_console
 from integration.console_story import APP, Story
 from integration.shop import running
 from polling import WAIT_S, until
 from raytx import Settings, connect
 
-pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed"),
-]
+pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("browser_installed")]
 
 
 def tell_story(client, folder):

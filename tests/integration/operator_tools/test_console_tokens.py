@@ -10,7 +10,6 @@ import pytest
 
 from child_processes import ChildProcess
 from integration.console_browser import (
-    CHROMIUM,
     expect,
     follow,
     opened_page,
@@ -18,10 +17,10 @@ from integration.console_browser import (
     running_console,
 )
 from integration.desk_rig import opened_desk
+from needs import on_postgres
 from polling import WAIT_S
 
-pytest.importorskip("playwright.sync_api", reason="these tests need playwright")
-pytestmark = pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed")
+pytestmark = pytest.mark.usefixtures("browser_installed")
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +44,7 @@ def log_in(page, token):
     follow(page.get_by_role("button", name="Log in"))
 
 
-@pytest.mark.parametrize("storage", ["directory", "postgresql"])
+@pytest.mark.parametrize("storage", ["directory", on_postgres("postgresql")])
 def test_a_new_token_ends_the_old_one_and_its_sessions_in_another_console(
     browser, request, storage
 ):

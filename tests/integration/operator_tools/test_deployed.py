@@ -12,7 +12,7 @@ from child_processes import ChildProcess
 from integration.releases import Releases
 from polling import WAIT_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 PROGRAM = """
 from raytx import connect

@@ -87,7 +87,7 @@ def test_the_shop_logs_its_orders_and_only_the_compensations_that_ran(tmp_path, 
     assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.glob("logs/*")} == {0o600}
 
 
-@pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.needs_ray)])
 def test_every_kind_of_step_and_handler_is_named(postgres, tmp_path, monkeypatch, in_process):
     database = f"talkative_{in_process}".lower()
     postgres.sql(f"CREATE DATABASE {database}")

@@ -53,7 +53,7 @@ def test_every_actor_reports_its_metrics(shop: Shop) -> None:
     assert total(payment, "held") == total(payment, "in_doubt") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
     label = f'deployment="{shop.deployment.namespace.rpartition("-")[0]}"'
     end_s = time.monotonic() + WAIT_S

@@ -43,7 +43,7 @@ def held(found: Sequence[Span]) -> bool:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_trace_remains_a_single_tree_across_a_shard_crash(shop_of: Callable[..., Shop]) -> None:
     slow = {"shipping": FaultSettings(latency_ms=SLOW_MS)}
     shop = shop_of(Settings(tracing="integration.traced_to_files:provider", faults=slow))

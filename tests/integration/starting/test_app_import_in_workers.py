@@ -14,7 +14,7 @@ from signals import send_signal
 APP = "integration.main_thread_app:app"
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_an_app_may_set_signal_handlers_and_run_loops(tmp_path: Path) -> None:
     expected = {"greet": {"text": "hello world True"}}
     before = signal.getsignal(signal.SIGUSR2)
@@ -26,7 +26,7 @@ def test_an_app_may_set_signal_handlers_and_run_loops(tmp_path: Path) -> None:
         assert client.submit("greet", {}).outcome(WAIT_S).results == expected
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_start_fails_if_importing_the_app_kills_the_workers(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("EXIT_IN_WORKERS", "1")
     with pytest.raises(

@@ -12,7 +12,7 @@ from raytx.storage.engines import place_at
 from raytx.storage.migrations.formats import is_outdated
 from raytx.storage.postgres.reader_pool import borrowed
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 
 def test_actors_leave_a_node_that_is_cut_off_from_the_database(site: Site) -> None:

@@ -43,7 +43,7 @@ def draining_ms(shop: Shop) -> list[int]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> None:
     handles = [shop.client.submit("place_order", order(), key=f"open-{n}") for n in range(4)]
     await_open(shop, len(handles))
@@ -71,7 +71,7 @@ def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> 
     assert shop.client.submit("place_order", order(), key="new-0").outcome(WAIT_S).committed
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_drain_times_out_while_transactions_are_open(shop: Shop) -> None:
     # Wait until no transaction is open.
     shop.audit()

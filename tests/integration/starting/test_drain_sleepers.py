@@ -22,7 +22,7 @@ def sleepers(place: DataDirectory) -> int:
         return sum(log.sleeper_counts().values())
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_drain_leaves_sleepers_asleep(tmp_path: Path, monkeypatch) -> None:
     app = in_own_folder("system.deploy.check.hostel_flow:app", tmp_path, monkeypatch)
     place = DataDirectory(tmp_path / "data")

@@ -20,7 +20,7 @@ from raytx.storage.data_directory import DataDirectory
         ("dies", "the process exits while importing the app"),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_start_error_names_the_line_in_the_app(
     head: None, tmp_path: Path, app: str, named: str
 ) -> None:

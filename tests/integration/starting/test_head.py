@@ -65,7 +65,7 @@ def record(folder):
             raytx("down")
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_dashboard_needs_no_metadata_address_and_no_file_in_the_home_directory(record, folder):
     configuration, *asked = (folder / "calls").read_text().splitlines()
     assert asked == []
@@ -74,7 +74,7 @@ def test_the_dashboard_needs_no_metadata_address_and_no_file_in_the_home_directo
     assert psutil.Process(record.servers["raylet"]).environ()["HOME"] == os.environ["HOME"]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_all_processes_listen_on_loopback_only(record):
     supervisor = psutil.Process(record.owner.pid)
     pids = {one.pid for one in (supervisor, *supervisor.children(recursive=True))}
@@ -89,7 +89,7 @@ def test_all_processes_listen_on_loopback_only(record):
     assert {int(one.rpartition(":")[2]) for one in known} < {one.port for one in listeners}
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_plain_ray_program_reaches_the_head_at_its_address(record):
     assert is_loopback(record.address.rpartition(":")[0])
     program = "import ray, sys; ray.init(sys.argv[1]); print(ray.util.get_node_ip_address())"
@@ -105,6 +105,6 @@ def test_a_plain_ray_program_reaches_the_head_at_its_address(record):
     assert done.stdout.split() == ["127.0.0.1"], done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_doctor_can_read_the_settings_of_a_real_cluster(head) -> None:
     assert int(_ray_settings()["health_check_period_ms"]) > 0

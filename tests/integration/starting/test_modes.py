@@ -11,7 +11,7 @@ from raytx import connect
 from raytx.cli.main import cli
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_no_outcome_is_lost_when_kills_alternate_between_the_modes(tmp_path):
     result = run(str(tmp_path), ["in-process", "ray"], kills=3, seed=2)
     assert result["ok"], result
@@ -34,7 +34,7 @@ def test_a_load_runs_in_process_but_without_chaos(tmp_path):
     assert "drop --in-process" in refused.output
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_demo_runs_in_process(monkeypatch):
     monkeypatch.setattr("raytx.loadgen.demo.ORDERS", 400)
     result = CliRunner().invoke(cli, ["demo", "--in-process"])

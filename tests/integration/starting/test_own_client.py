@@ -15,7 +15,7 @@ from raytx.storage.processes import is_alive, wait_for_exit
 from signals import send_signal
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_an_embedded_deployment_stops_even_if_a_handler_has_a_client_open(
     tmp_path: Path, monkeypatch
 ) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from polling import WAIT_S
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 AFTER_INIT = """
 import logging, sys

@@ -181,7 +181,7 @@ def report_of(program: subprocess.Popen[str]) -> dict[str, Any]:
     return json.loads(program.stdout.readline())
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_two_programs_share_a_deployment_and_ray_tasks_can_place_orders(tmp_path: Path) -> None:
     where = tmp_path / "program"
     where.mkdir()

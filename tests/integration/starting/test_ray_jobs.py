@@ -15,7 +15,7 @@ from raytx.deploy.start_stop import bring_down
 from raytx.loadgen.chaos.ray_cluster import MachineCluster, SimulatedMachine, free_port
 from raytx.storage.engines import place_at
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 
 APP = """
 import os

@@ -10,7 +10,7 @@ import pytest
 from polling import WAIT_S, until
 from raytx import connect
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 APP = """
 import logging
 from pydantic import BaseModel

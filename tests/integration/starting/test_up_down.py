@@ -36,7 +36,7 @@ from raytx.storage.processes import is_alive, wait_for_exit
 from raytx.telemetry.prometheus import TARGETS
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 BOOKS = {
     "stock": [{"sku": "A1", "quantity": 10_000_000}],
     "accounts": [{"account": "alice", "amount_minor": 10_000_000_000}],

@@ -94,7 +94,7 @@ def order(worker: Worker) -> str:
     return worker.stdout.readline().strip()
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> None:
     first = start_worker()
     second = start_worker()
@@ -111,7 +111,7 @@ def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> N
     assert order(joining) == "COMMITTED"
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_only_an_unfit_worker_is_warned_and_it_follows_a_fit_one(start_release) -> None:
     first, _ = start_release("first")
     same, warnings = start_release("same")

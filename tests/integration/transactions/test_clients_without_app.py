@@ -121,7 +121,7 @@ def test_a_wrong_input_names_its_field_and_harms_no_other(client):
     assert has_committed
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_validator_that_ends_the_shard_fails_only_its_own_submit(request):
     def submit_both(client):
         fatal = client.submit("bill", {"customerId": "fatal"})

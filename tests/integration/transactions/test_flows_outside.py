@@ -21,7 +21,7 @@ from raytx.storage.place import WEBHOOKS
 from system.serve.webhook_receiver import SECRET, receiver  # noqa: F401 - a fixture
 from unit.client.market import YES, Order, approval, place_order
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.needs_ray
 APP = "unit.client.market:app"
 
 

@@ -51,7 +51,7 @@ def miss_a_day(data: Path) -> None:
             log.take(request, time.time_ns() // 1_000_000 - DAY_MS)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_tools_follow_parents_children_and_ticks(head: None, tmp_path: Path) -> None:
     data = tmp_path / "data"
     copy = tmp_path / "copy"

@@ -165,7 +165,7 @@ def test_queries_return_committed_state_without_a_transaction(shop: Shop) -> Non
         ask("payment", "balance", account="nobody")
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_query_sees_the_holds_of_an_open_order(slow_shop: Shop) -> None:
     slow_shop.audit()
     handle = slow_shop.client.submit("place_order", order())
@@ -176,7 +176,7 @@ def test_a_query_sees_the_holds_of_an_open_order(slow_shop: Shop) -> None:
     assert handle.outcome(WAIT_S).committed
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(tmp_path: Path) -> None:
     settings = Settings(faults={"shipping": FaultSettings(latency_ms=8_000)})
     with closing(open_shop(tmp_path / "data", settings, in_process=True)) as shop:
@@ -246,7 +246,7 @@ async def test_handles_are_awaitable(shop: Shop) -> None:
     assert all(o.committed for o in outcomes)
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_wait_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop) -> None:
     handle = slow_shop.client.submit("place_order", order())
     with pytest.raises(IndefiniteError) as caught:
@@ -255,7 +255,7 @@ def test_a_wait_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop
     assert handle.outcome(WAIT_S).committed
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_overload_is_refused_with_a_retry_delay(slow_shop: Shop, occurred) -> None:
     # Wait until no transaction is open.
     slow_shop.audit()

@@ -17,7 +17,7 @@ from signals import send_signal
 APP = "integration.bank_app:app"
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_records_of_an_external_bank_match_the_orders(head: None, tmp_path: Path) -> None:
     bank = ray.remote(Bank).options(name="bank", namespace=NAMESPACE, num_cpus=0).remote()
 

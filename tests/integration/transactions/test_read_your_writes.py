@@ -12,7 +12,7 @@ from sql_example import FILES, own_tables
 STOCK = 1_000_000
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_plain_sql_sees_each_commit_at_once(head, postgres_url):
     # The wait is long enough not to time out on a busy machine.
     settings = Settings(apply_wait_ms=30_000)

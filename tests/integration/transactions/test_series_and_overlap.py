@@ -7,6 +7,7 @@ import pytest
 
 from integration.magazine_app import asleep, codes_at_the_end, found, other, renew, wake
 from integration.shop import running
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import Operator, Settings, connect
 from release.reading import raytx
@@ -15,7 +16,7 @@ SETTINGS = Settings(shards=2)
 SCHEDULED = "integration.magazine_app:scheduled_app"
 
 
-@pytest.fixture(params=[pytest.param("ray", marks=pytest.mark.slow), "postgres"])
+@pytest.fixture(params=[pytest.param("ray", marks=pytest.mark.needs_ray), on_postgres("postgres")])
 def set_up(request, tmp_path):
     """Return the data location, and a function that runs an app there."""
     if request.param == "ray":

@@ -105,7 +105,7 @@ def test_orders_are_placed_through_raytx_serve(shop: Shop, monkeypatch: pytest.M
     assert first.json() in [event["data"] for event in got]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_orders_are_placed_through_ray_serve(shop: Shop) -> None:
     serve = pytest.importorskip("ray.serve", reason="needs pip install 'ray[serve]'")
     with create_server(("127.0.0.1", 0)) as free:

@@ -33,7 +33,7 @@ without_settings = make_app(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_providers_records_match_the_ledger(shop_of, payment_port: socket.socket) -> None:
     provider = PaymentProvider(every(10, "lost"))
     with serving(provider, payment_port.dup()):

@@ -20,7 +20,7 @@ KILL_EVERY = 50
 ACCOUNTS = [f"account {number}" for number in range(10)]
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_path: Path) -> None:
     draw = random.Random(0)
     due = Counter[str]()

@@ -77,7 +77,7 @@ async def test_a_file_and_a_request_can_delay_a_submit(tmp_path, monkeypatch) ->
     assert charges() == []
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_backlog_is_shown_survives_a_move_and_drains(billing: Billing, tmp_path) -> None:
     names = sorted(f"n{number}" for number in range(100))
     billing_app.broken.add("mail")

@@ -9,6 +9,7 @@ import pytest
 from psycopg.pq import Conninfo
 from typer.testing import CliRunner
 
+from needs import on_postgres
 from postgres_storage.postgres_log import PostgresLog
 from raytx import DefiniteError
 from raytx.cli.main import cli
@@ -143,7 +144,7 @@ def test_unrelated_tables_can_be_created_and_dropped_in_the_schema(postgres_url)
             assert tables.epoch == epoch
 
 
-@pytest.mark.parametrize("engine", ["directory", "postgresql"])
+@pytest.mark.parametrize("engine", ["directory", on_postgres("postgresql")])
 def test_a_log_that_does_not_exist_yet_is_a_temporary_condition(engine, request, tmp_path):
     place = place_at(tmp_path if engine == "directory" else request.getfixturevalue("postgres_url"))
     with pytest.raises(IndefiniteError, match="no transaction log yet") as early:

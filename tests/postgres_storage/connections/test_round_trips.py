@@ -129,7 +129,6 @@ def test_a_start_does_not_read_the_log(postgres_url, monkeypatch):
     assert reads.call_count == 0
 
 
-@pytest.mark.slow
 def test_a_service_reads_the_holds_of_a_round_together(postgres_url, monkeypatch):
     def handle_round(*arguments):
         rounds.append([])

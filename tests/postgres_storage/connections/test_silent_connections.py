@@ -183,7 +183,6 @@ def test_behind_a_pooler_only_the_silent_connection_is_given_up(postgres, proxy,
         assert_lost(lambda: connection.rows("SELECT 1"))
 
 
-@pytest.mark.slow
 def test_a_synchronous_commit_is_kept_until_a_hanging_primary_has_a_successor(connect, stack):
     primary = stack.enter_context(PostgresServer(fsync="off"))
     standby = stack.enter_context(PostgresServer(empty=True, fsync="off"))

@@ -116,7 +116,6 @@ def shop(request, postgres_installed) -> Iterator[AgedShop]:
             yield made
 
 
-@pytest.mark.slow
 def test_no_count_grows_with_age(shop):
     shop.age_to(YOUNG_DAYS)
     young = counts_of(shop)

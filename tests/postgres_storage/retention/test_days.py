@@ -33,7 +33,6 @@ def log(postgres_url):
     made.store.close()
 
 
-@pytest.mark.slow
 def test_storage_does_not_grow_as_days_pass(postgres_url):
     tables = []
     with closing(Shop(postgres_url)) as shop, borrowed(place_at(postgres_url).url) as sql:

@@ -52,7 +52,6 @@ def test_ended_flows_cost_a_wake_nothing(log, cause):
     assert cost() < early + ENDED // 10
 
 
-@pytest.mark.slow
 def test_earlier_writes_cost_a_write_nothing(log):
     def cost() -> int:
         before = rows_read(log.store.tables)

@@ -89,7 +89,6 @@ def steps_in(ledger) -> set[tuple[str, str, int]]:
     return set(ledger.rows(f"SELECT txn, step, state FROM {ledger.prefix}ledger"))
 
 
-@pytest.mark.slow
 def test_a_survivor_from_each_day_adds_no_tables(log, place):
     age(log, range(12))
     assert layout(place) == [(0, 9), (9, 10), (10, 11), (11, 12)]
@@ -113,7 +112,6 @@ def test_a_span_loses_its_rows_page_by_page_and_then_goes(log, place, monkeypatc
     assert layout(place) == []
 
 
-@pytest.mark.slow
 def test_old_data_recovers_in_small_steps(log, place):
     age(log, range(30), purges=False)
     now_ms = NOW + 40 * DAY
@@ -164,7 +162,6 @@ def test_a_reader_delays_a_merge_and_a_starting_dump_fails(log, place):
     assert layout(place) == [(0, 2)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_span", [False, True])
 def test_a_reader_ends_the_purge_until_its_next_round(log, place, monkeypatch, has_span):
     """Orders wait 200 ms for each step that a reader blocks, so such steps must not repeat."""
@@ -181,7 +178,6 @@ def test_a_reader_ends_the_purge_until_its_next_round(log, place, monkeypatch, h
     assert len(layout(place)) == 1
 
 
-@pytest.mark.slow
 def test_a_copy_puts_the_survivors_into_one_span(log, ledger, place, postgres_url):
     """With tables for every day, a copy of a year's data would have thousands of them."""
     age(log, range(12))

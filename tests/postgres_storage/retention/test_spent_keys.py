@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from needs import on_postgres
 from postgres_storage.postgres_log import PostgresLog
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.engines import place_at
@@ -19,7 +20,7 @@ LATER = NOW + 5 * DAY
 TICK_KEY = "nightly/2023-11-14T00:00:00Z"
 
 
-@pytest.fixture(params=["directory", "postgresql"])
+@pytest.fixture(params=["directory", on_postgres("postgresql")])
 def place(request, tmp_path):
     is_directory = request.param == "directory"
     found = place_at(tmp_path / "data" if is_directory else request.getfixturevalue("postgres_url"))

@@ -200,7 +200,6 @@ def test_an_asynchronous_session_is_refused_when_the_service_is_created() -> Non
         Asynchronous()
 
 
-@pytest.mark.slow
 def test_the_manuals_orm_example_keeps_the_contract(postgres_url, tmp_path) -> None:
     write_examples(tmp_path)
     (tmp_path / "stock.sql").write_text(FILES["stock.sql"])

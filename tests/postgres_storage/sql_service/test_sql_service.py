@@ -199,7 +199,6 @@ def test_a_handler_gets_the_roles_session_settings_and_leaves_them_unchanged(dat
 
 
 @pytest.mark.parametrize("catches", [False, True])
-@pytest.mark.slow
 def test_hundreds_of_steps_on_a_locked_row_incur_only_one_lock_timeout(database, catches):
     owner = database.open()
     waits = []
@@ -283,7 +282,6 @@ def test_a_successor_ends_the_transaction_of_a_frozen_predecessor(database, owne
     assert database.effects() == [1, 2]
 
 
-@pytest.mark.slow
 def test_a_server_crash_during_a_handler_keeps_tables_and_ledger_consistent(postgres_installed):
     with PostgresServer(fsync="off") as server, Database(server.url) as database:
         owner = database.open()
@@ -300,7 +298,6 @@ def test_a_server_crash_during_a_handler_keeps_tables_and_ledger_consistent(post
         assert database.audit() == ServiceAudit({"steps": 1}, [])
 
 
-@pytest.mark.slow
 def test_a_service_survives_connections_cut_at_any_byte(database, postgres):
     # `ends` counts the cuts by direction, by whether they targeted COMMIT, and by whether handlers
     # ran again.
@@ -423,7 +420,6 @@ def test_an_invalid_limit_is_named_in_the_error(name, value):
         Scripted(**{name: value})
 
 
-@pytest.mark.slow
 def test_the_public_names_can_be_imported_without_psycopg():
     script = "import sys; from raytx import SqlService, testing; sys.exit('psycopg' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -156,7 +156,6 @@ def program_of(seed: int, writers: set[int]) -> Program:
     return program
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["session", "connection"])
 @pytest.mark.parametrize("writers", [{0}, {1}, {0, 1, 2}], ids=["own", "second", "all"])
 def test_generated_operations_leave_the_same_rows(engines, kind: str, writers: set[int]) -> None:
@@ -260,7 +259,6 @@ VALUES = [
 ]
 
 
-@pytest.mark.slow
 def test_every_column_type_reads_back_as_on_an_ordinary_engine(engines) -> None:
     def work(db) -> None:
         read = {}

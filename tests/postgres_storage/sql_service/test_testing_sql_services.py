@@ -89,7 +89,6 @@ def scratch_databases(admin) -> list[str]:
     return [name for (name,) in admin.execute(query, [PREFIX])]
 
 
-@pytest.mark.slow
 def test_a_bound_session_that_is_closed_with_writes_is_found(warehouse) -> None:
     closes = "with Session(db.connection()) as own: own.execute(text('DELETE FROM stock'))"
     warehouse.edit(
@@ -102,7 +101,6 @@ def test_a_bound_session_that_is_closed_with_writes_is_found(warehouse) -> None:
     assert Rule.ENDS_SESSIONS in {finding.rule for finding in warehouse.check().findings}
 
 
-@pytest.mark.slow
 def test_the_manuals_example_passes_every_check(warehouse) -> None:
     result = warehouse.run("--seeds", "20", "--pairs", "4", "--json")
     assert result.exit_code == 0, result.output
@@ -144,7 +142,6 @@ def test_the_manuals_example_passes_every_check(warehouse) -> None:
         (first_in(QUERY, "db.execute('DELETE FROM stock')"), Rule.QUERIES, "read-only"),
     ],
 )
-@pytest.mark.slow
 def test_the_contract_check_detects_a_faulty_service(warehouse, edit, rule, text) -> None:
     warehouse.edit(edit, sql="CREATE TABLE notes (note text);")
     report = warehouse.check()
@@ -159,7 +156,6 @@ def test_the_name_of_a_table_may_contain_a_question_mark(warehouse) -> None:
         assert list(database.cells(ignored=())) == ["sold?[id=1, count=3]"]
 
 
-@pytest.mark.slow
 def test_generated_values_and_the_scale_of_numbers_may_differ(warehouse) -> None:
     warehouse.edit(
         before_prepare(
@@ -184,7 +180,6 @@ def test_generated_values_and_the_scale_of_numbers_may_differ(warehouse) -> None
     assert report.checks[Rule.OWN_SHARE]
 
 
-@pytest.mark.slow
 def test_tables_and_columns_can_be_ignored(warehouse) -> None:
     warehouse.edit(
         before_prepare("db.execute('UPDATE stock SET seen = now(); INSERT INTO notes VALUES (1)')"),
@@ -195,7 +190,6 @@ def test_tables_and_columns_can_be_ignored(warehouse) -> None:
 
 
 @pytest.mark.parametrize("part", ["sweep", "simulator"])
-@pytest.mark.slow
 def test_sweep_and_schedules_run_the_audit_on_the_tables(warehouse, part) -> None:
     warehouse.edit(("SET held = held - %(quantity)s WHERE", "SET held = held WHERE"))
     result = warehouse.run("--only", part, "--seeds", "5")
@@ -204,7 +198,6 @@ def test_sweep_and_schedules_run_the_audit_on_the_tables(warehouse, part) -> Non
     assert f"--schema {warehouse.schema}" in result.stdout
 
 
-@pytest.mark.slow
 def test_crashes_and_zombies_apply_each_step_once_and_a_seed_gives_one_trace(warehouse) -> None:
     # The vote contains a value from a sequence, which a rollback does not reset.
     warehouse.edit(
@@ -224,7 +217,6 @@ def test_crashes_and_zombies_apply_each_step_once_and_a_seed_gives_one_trace(war
     assert positions[0] == positions[-1]
 
 
-@pytest.mark.slow
 def test_the_users_own_tables_are_not_touched(warehouse, admin) -> None:
     warehouse.edit(first_in(COMMIT, "db.execute('DELETE FROM public.precious')"))
     warehouse.schema.write_text(

@@ -35,7 +35,6 @@ from unit.console.started_records import CHILD, LATER_MS, PARENT, flow, parent_r
 
 
 @pytest.mark.parametrize("name", ["shop_finished", "shop_killed", "bank", "library", "hotel"])
-@pytest.mark.slow
 def test_data_of_earlier_releases_survives_a_copy_to_postgres_and_back(
     name, tmp_path, postgres_url
 ):
@@ -49,7 +48,6 @@ def test_data_of_earlier_releases_survives_a_copy_to_postgres_and_back(
         assert lost(expected(name)["found"], contents(target)) == []
 
 
-@pytest.mark.slow
 def test_open_transactions_and_keys_still_work_in_each_copy(tmp_path, postgres_url):
     places = [tmp_path / "first", postgres_url, tmp_path / "back"]
     first = set()
@@ -164,7 +162,6 @@ def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
     assert audit(postgres_url, app).committed == 6
 
 
-@pytest.mark.slow
 def test_a_copy_includes_the_code_but_not_the_actor_names(tmp_path, monkeypatch, postgres_url):
     app = in_own_folder("release.lending:app", tmp_path, monkeypatch)
     source = place_at(unpack("bank", tmp_path))

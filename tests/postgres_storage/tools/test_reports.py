@@ -39,7 +39,6 @@ def problems(findings):
     return {one.check: one.health for one in findings if one.health != "ok"}
 
 
-@pytest.mark.slow
 def test_a_standby_is_checked_and_audited_and_its_loss_is_reported(postgres_installed):
     with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
         url = url_of_all(primary, standby)

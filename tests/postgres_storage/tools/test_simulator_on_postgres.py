@@ -39,7 +39,6 @@ def run_on(url: str):
     return CliRunner().invoke(cli, [*COMMAND, "--postgres", url])
 
 
-@pytest.mark.slow
 def test_the_simulator_does_not_touch_the_deployment_at_the_url(postgres_url) -> None:
     place = place_at(postgres_url)
     manifest = place.create_stores([])

@@ -75,7 +75,6 @@ def test_a_replaced_log_that_meets_a_repeated_key_ends_as_replaced(log):
         log.append(begun(log.id(), "old"))
 
 
-@pytest.mark.slow
 def test_a_log_that_always_assumes_answers_like_its_model(postgres_url, monkeypatch):
     monkeypatch.setattr(log_tables, "LOOK_UPS_AFTER_REPEAT", 1)
     assert run_log(PostgresEngine(postgres_url), seed=1).seen["BOUND"]

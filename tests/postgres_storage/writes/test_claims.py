@@ -72,7 +72,6 @@ def cut_writes(stores, proxy, kind, cuts):
     assert kind.stored(stores) == done
 
 
-@pytest.mark.slow
 def test_a_store_survives_connections_cut_at_random_bytes(stores, proxy, kind):
     # A claim updates its row only if it finds that the write transaction was committed.
     stores.rows("CREATE TABLE repeats (number bigint)")

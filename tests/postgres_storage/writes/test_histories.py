@@ -98,7 +98,6 @@ class Running:
             assert kind.stored(self.stores) == [*self.kept[kind], last]
 
 
-@pytest.mark.slow
 def test_owners_wait_for_a_server_restart_and_lose_nothing(servers_and_stores, in_thread):
     primary, _, stores = servers_and_stores
     running = Running(stores)
@@ -113,7 +112,6 @@ def test_owners_wait_for_a_server_restart_and_lose_nothing(servers_and_stores, i
     assert stores.losses() == []
 
 
-@pytest.mark.slow
 def test_a_synchronous_standby_has_every_confirmed_write(servers_and_stores, in_thread):
     primary, standby, stores = servers_and_stores
     standby.follow(primary, synchronous=True)
@@ -131,7 +129,6 @@ def test_a_synchronous_standby_has_every_confirmed_write(servers_and_stores, in_
     assert stores.losses() == []
 
 
-@pytest.mark.slow
 def test_writes_missing_from_a_lagging_standby_are_counted(servers_and_stores, monkeypatch):
     primary, standby, stores = servers_and_stores
     events = []
@@ -152,7 +149,6 @@ def test_writes_missing_from_a_lagging_standby_are_counted(servers_and_stores, m
     assert events == [("history_cut", 2, 0), ("history_cut", 3, 3)]
 
 
-@pytest.mark.slow
 def test_writes_missing_from_a_base_backup_are_counted(servers_and_stores):
     primary, backup, stores = servers_and_stores
     running = Running(stores)
@@ -274,7 +270,6 @@ def test_a_table_may_be_rewritten(stores):
     stores.open(Service).write()
 
 
-@pytest.mark.slow
 def test_owners_wait_for_free_disk_space(pristine, in_thread):
     with (
         mount(pristine.directory / "disk", 100) as disk,

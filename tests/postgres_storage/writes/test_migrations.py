@@ -84,7 +84,6 @@ def test_a_reader_follows_an_upgrade(stores) -> None:
         assert reader.sleeper_counts() == {("order", 1): 1}
 
 
-@pytest.mark.slow
 def test_an_upgrade_that_is_killed_at_any_statement_can_be_run_again(stores, monkeypatch) -> None:
     def upgrade() -> None:
         stores.place.open_service("stock", "run").close()

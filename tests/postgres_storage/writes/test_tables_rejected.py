@@ -78,7 +78,6 @@ stock = Stock()
 app = App(services=[stock], flows=[Flow(name="receive", input=Item, run=receive, services=[stock])])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("table", ["records", "s1_stock_ledger"])
 def test_a_rejected_erasure_names_the_cause_and_orders_continue(stores, postgres_url, table):
     words = ["forget", "--key", "1", "--reason", "asked", "--yes", "--data", postgres_url]

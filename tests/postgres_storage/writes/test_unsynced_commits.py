@@ -108,7 +108,6 @@ def test_a_superseded_owner_cannot_sync(stores, sync):
         tables.sync()
 
 
-@pytest.mark.slow
 def test_a_synchronous_standby_lacks_only_unsynced_commits(postgres_installed):
     with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
         standby.follow(primary, synchronous=True)

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from release.postgres_dumps import with_needs
+
 from polling import WAIT_S
 from raytx import connect
 from raytx.storage.engines import place_at
@@ -37,7 +39,7 @@ SEEN = {
 }
 
 
-@pytest.fixture(params=OF_2762885)
+@pytest.fixture(params=with_needs(OF_2762885))
 def name(request: pytest.FixtureRequest) -> str:
     return request.param
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.migrations import migration_identity
@@ -19,7 +21,7 @@ from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
 
 
-@pytest.fixture(params=["directory", "dump"])
+@pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):
     if request.param == "directory":
         yield unpack("regatta", tmp_path)

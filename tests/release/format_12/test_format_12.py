@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from polling import WAIT_S
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.storage.engines import place_at
@@ -16,7 +18,7 @@ from release.reading import raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date, was_woken_by_event
 
 
-@pytest.fixture(params=["directory", "dump"])
+@pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):
     if request.param == "directory":
         yield unpack("orchard", tmp_path)

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from polling import WAIT_S
 from raytx.deploy.record import poll
 from raytx.storage.engines import place_at
@@ -16,7 +18,7 @@ from release.reading import raytx, unpack
 from release.sample_date import running_at_its_date, was_woken_by_event
 
 
-@pytest.fixture(params=["directory", "dump"])
+@pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):
     if request.param == "directory":
         yield unpack("magazine", tmp_path)

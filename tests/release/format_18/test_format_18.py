@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from polling import WAIT_S
 from raytx import connect
 from raytx.storage.engines import place_at
@@ -13,7 +15,7 @@ from release.postgres_dumps import restore
 from release.reading import changes, raytx, unpack
 
 
-@pytest.fixture(params=[16, 18, 19])
+@pytest.fixture(params=[16, 18, on_postgres(19)])
 def sample(request, tmp_path: Path):
     if request.param != 19:
         yield request.param, unpack("invoicing" if request.param == 18 else "stranded", tmp_path)

@@ -9,6 +9,7 @@ from raytx import Operator, connect
 from raytx.storage.engines import place_at
 from raytx.storage.migrations.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
+from needs import on_postgres
 from polling import WAIT_S, until
 from release import cafeteria, dispensary, swapping
 from release.postgres_dumps import restore
@@ -29,7 +30,7 @@ def sample(request, tmp_path: Path):
     server.sql(f"DROP SCHEMA {name} CASCADE")
 
 
-@pytest.mark.parametrize("sample", [("dispensary", 24), ("dispensary", 25)], indirect=True)
+@pytest.mark.parametrize("sample", [("dispensary", 24), on_postgres(("dispensary", 25))], indirect=True)
 def test_keys_stay_with_their_newest_attempts_and_a_cancel_is_remembered(
     sample: tuple[int, Path],
 ) -> None:
@@ -55,7 +56,7 @@ def test_keys_stay_with_their_newest_attempts_and_a_cancel_is_remembered(
     assert raytx(data, "audit")["ok"]
 
 
-@pytest.mark.parametrize("sample", [("cafeteria", 24), ("cafeteria", 25)], indirect=True)
+@pytest.mark.parametrize("sample", [("cafeteria", 24), on_postgres(("cafeteria", 25))], indirect=True)
 def test_a_waiting_parent_keeps_its_subflow_or_undoes_it(sample: tuple[int, Path]) -> None:
     _, data = sample
     with connect(data, app=cafeteria.app, in_process=True) as client:
@@ -69,7 +70,7 @@ def test_a_waiting_parent_keeps_its_subflow_or_undoes_it(sample: tuple[int, Path
     assert raytx(data, "audit")["ok"]
 
 
-@pytest.mark.parametrize("sample", [("swapping", 22), ("swapping", 23)], indirect=True)
+@pytest.mark.parametrize("sample", [("swapping", 22), on_postgres(("swapping", 23))], indirect=True)
 def test_an_abort_from_before_the_upgrade_may_have_been_cancelled(sample: tuple[int, Path]) -> None:
     number, data = sample
     assert data_version(place_at(data)).data_format == number

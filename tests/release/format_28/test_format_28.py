@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from polling import WAIT_S
 from raytx import DefiniteError
 from raytx.storage.engines import place_at
@@ -15,7 +17,7 @@ from release.reading import raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date
 
 
-@pytest.fixture(params=[28, 29])
+@pytest.fixture(params=[28, on_postgres(29)])
 def folder(request) -> Path:
     return Path(__file__).parents[1] / f"format_{request.param}"
 

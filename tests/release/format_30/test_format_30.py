@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from polling import WAIT_S
 from raytx import DefiniteError, Operator, TransactionQuery
 from raytx.storage.engines import place_at
@@ -16,7 +18,7 @@ from release.reading import raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date
 
 
-@pytest.fixture(params=[30, 31])
+@pytest.fixture(params=[30, on_postgres(31)])
 def folder(request) -> Path:
     return Path(__file__).parents[1] / f"format_{request.param}"
 

@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from release.postgres_dumps import with_needs
+
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, RollbackOrder
 from raytx.deploy.check.app_definitions import definitions_of
@@ -20,7 +22,7 @@ FORMATS = {"early_hangar": 30, "sql_early_hangar": 31, "hangar": 32, "sql_hangar
 PILOTS = {"asleep", "delayed", "saga"}
 
 
-@pytest.fixture(params=FORMATS)
+@pytest.fixture(params=with_needs(FORMATS))
 def name(request) -> str:
     return request.param
 

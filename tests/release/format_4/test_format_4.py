@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from integration.shop import running
 from polling import WAIT_S
 from raytx.storage.engines import place_at
@@ -22,7 +24,7 @@ from release.theatre import Approval, Booking, Ticket, approval, book
 STATES = {"plain": "committed", "refused": "aborted", "approved": "committed", "asleep": "preparing", "locked": "committing"}
 
 
-@pytest.fixture(params=["directory", "dump"])
+@pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):
     if request.param == "directory":
         yield unpack("theatre", tmp_path)
@@ -51,7 +53,7 @@ def test_the_stored_sleeper_takes_its_event(data: Path) -> None:
     assert was_woken_by_event(data, "asleep")
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_a_stored_lock_row_commits_and_a_stored_sleeper_wakes(head: None, data: Path) -> None:
     with closing(LogReader(place_at(data).read_log())) as log:
         still_waits = log.by_key("asleep").flow.wait.until_ms > (time.time() + 600) * 1_000

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from integration.shop import running
 from polling import WAIT_S
 from raytx import DefiniteError
@@ -18,7 +20,7 @@ from release.reading import raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date, was_woken_by_event
 
 
-@pytest.fixture(params=["directory", "dump"])
+@pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):
     if request.param == "directory":
         yield unpack("ferry", tmp_path)
@@ -43,7 +45,7 @@ def test_the_stored_sleeper_takes_its_event(data: Path) -> None:
     assert was_woken_by_event(data, "asleep")
 
 
-@pytest.mark.slow
+@pytest.mark.needs_ray
 def test_the_sleeper_wakes_with_its_original_input(head: None, data: Path) -> None:
     with running(data, "release.ferry:app") as client:
         # Actors on Ray have the real date. Once the sample is 90 days old, the event is too late and the sleeper wakes by its timeout

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from needs import on_postgres
+
 from polling import WAIT_S
 from raytx import TransactionQuery
 from raytx.storage.engines import place_at
@@ -17,7 +19,7 @@ from release.reading import raytx, unpack
 from release.sample_date import running_at_its_date
 
 
-@pytest.fixture(params=["directory", "dump"])
+@pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):
     if request.param == "directory":
         yield unpack("choir", tmp_path)

@@ -223,7 +223,6 @@ def test_positions_are_stored_as_runs() -> None:
     assert children.positions() == [0, 1, 2, 5, 7, 8]
 
 
-@pytest.mark.slow
 def test_random_faults_break_no_guarantee() -> None:
     run_clean(Simulator(Workload(APP, "run")), range(10))
 

@@ -83,7 +83,6 @@ def in_memory(cluster: Driven) -> int:
 
 @pytest.mark.parametrize("kind", APPS)
 @pytest.mark.parametrize(("mode", "on_disk"), [("raises", True), ("not yet", False)])
-@pytest.mark.slow
 def test_a_backlog_outlasts_crashes_and_the_retention_period(kind, mode, on_disk) -> None:
     consumer["mode"] = mode
     options = {"open_max": OPEN_MAX, "shards": 1, "retention_ms": in_ms(timedelta(seconds=10))}
@@ -106,7 +105,6 @@ def test_a_backlog_outlasts_crashes_and_the_retention_period(kind, mode, on_disk
         assert set(cluster.stores.read_state("feed").values()) == {1}
 
 
-@pytest.mark.slow
 def test_probes_of_a_dead_consumer_do_not_grow_the_log() -> None:
     with driven(APPS["flow"], open_max=OPEN_MAX, shards=1) as cluster:
         submit_all(cluster)
@@ -121,7 +119,6 @@ def test_probes_of_a_dead_consumer_do_not_grow_the_log() -> None:
         cluster.check()
 
 
-@pytest.mark.slow
 def test_requests_that_always_fail_do_not_hold_up_the_others() -> None:
     consumer["mode"] = "up"
     with driven(APPS["flow"], open_max=OPEN_MAX, shards=1) as cluster:

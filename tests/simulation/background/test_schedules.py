@@ -39,7 +39,6 @@ def confirm_clock(cluster: Driven) -> None:
     move(cluster, confirmed_ms=cluster.wall_ms, act=act, rewinds=True)
 
 
-@pytest.mark.slow
 def test_a_daily_schedule_runs_once_a_day_for_a_year_of_mishaps() -> None:
     # London skips 01:30 on 31 March, and has 01:30 twice on 27 October.
     app = app_of(schedule_of("30 1 * * *", zone="Europe/London"))

@@ -11,13 +11,11 @@ from simulation.club import Entry, answer, seats
 from simulation.starting_apps import ADA, app_of
 
 
-@pytest.mark.slow
 def test_random_schedules_keep_every_guarantee() -> None:
     run_clean(Simulator(Workload(club.app, "enrolment")), range(5))
     run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(2))
 
 
-@pytest.mark.slow
 def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> None:
     async def run(tx: Tx, entry: Entry) -> None:
         if entry != ADA:

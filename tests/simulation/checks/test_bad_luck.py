@@ -2,8 +2,6 @@
 
 from math import inf
 
-import pytest
-
 from raytx.actors.runtime.under_test.fault_injection import Draws
 from raytx.testing import Options
 from raytx.testing.simulation import schedule
@@ -25,7 +23,6 @@ def violation(monkeypatch, failures: float) -> str:
     return run.violation.text if run.violation else ""
 
 
-@pytest.mark.slow
 def test_only_a_limited_time_is_allowed_for_injected_failures(monkeypatch) -> None:
     assert violation(monkeypatch, FAILURES) == ""
     assert "not at rest" in violation(monkeypatch, inf)

@@ -20,7 +20,6 @@ _NEVER_WAITS = HeldKeys, "screen", lambda _self, _txn, _progress, reply: reply
 _NEVER_REWINDS = holds, "on_uncaught_refusal", lambda *_, **__: None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "text"),
     [
@@ -38,7 +37,6 @@ def test_a_planted_bug_is_found(bug: tuple, text: str) -> None:
     assert simulator().run(0, run.options).violation is None
 
 
-@pytest.mark.slow
 def test_a_waiter_that_never_steps_aside_is_found() -> None:
     loads = (Options(transactions=4, first_example=BLOCK * n, delay_ms=10) for n in range(200))
     with patch.object(holds, "allows_stepping_aside", return_value=False):

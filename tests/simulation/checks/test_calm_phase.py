@@ -216,7 +216,6 @@ def test_a_later_step_that_waits_for_the_same_holder_begins_a_new_wait() -> None
     assert waits("a", "second", "b", 10_000) == {"a", "b"}
 
 
-@pytest.mark.slow
 def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.MonkeyPatch) -> None:
     reached = Counter[str]()
     findings = schedule.findings

@@ -42,7 +42,6 @@ def test_each_kind_of_loss_exposes_a_missing_sync(monkeypatch, scope, name) -> N
     assert simulator(caught.bug.workload).run(caught.seed, LOSSES).violation is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scope", sorted(set(LOSS_SCOPES)))
 def test_lost_commits_are_redone(monkeypatch, scope) -> None:
     monkeypatch.setattr("raytx.testing.simulation.clusters.cluster.LOSS_SCOPES", [scope])
@@ -51,7 +50,6 @@ def test_lost_commits_are_redone(monkeypatch, scope) -> None:
     assert hunt(BY_NAME["a service serves before it redoes its commits"], SEEDS, LOSSES).by
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "edits",
     [

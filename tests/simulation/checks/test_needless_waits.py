@@ -43,7 +43,6 @@ def _holding_every_change(locks, hold):
     locks.holds.add(hold.row.transaction, hold.execution, net.writes, taken)
 
 
-@pytest.mark.slow
 def test_a_hold_that_is_too_large_is_found() -> None:
     assert is_found(patch.object(LockTable, "add_hold", _holding_every_change), "but a serial run")
 

@@ -40,7 +40,6 @@ def test_a_position_that_does_not_survive_a_restart_is_found() -> None:
     assert is_found(bug, "although it was durable", feed_reads=6, deployments=1, spread_ms=500)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["unapplied_votes", "load_lock_rows", "_holds"])
 def test_an_export_that_ignores_open_steps_is_found(name) -> None:
     assert is_found(patch.object(settled_state, name, lambda *_: []), "the export at", exports=2)

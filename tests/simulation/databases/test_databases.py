@@ -119,7 +119,6 @@ def test_every_purge_after_a_restore_spares_the_lost_period() -> None:
     assert purges - {(0, 0)} == {(1, 1)}
 
 
-@pytest.mark.slow
 def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(monkeypatch) -> None:
     # Without the margin, a slow disk is enough to put the backup between an id and its Begun.
     monkeypatch.setattr("raytx.wire.receipt_names.CLOCK_SKEW_MS", 0)
@@ -136,7 +135,6 @@ def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(mon
         assert simulator().run(run.seed, run.options).violation is None
 
 
-@pytest.mark.slow
 def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order() -> None:
     """That order may be parked, so the caller may be waiting for the operator."""
     follow = CheckedClient._follow

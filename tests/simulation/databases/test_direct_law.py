@@ -260,7 +260,6 @@ class Numbers(DatabaseService):
     rollback_run = None
 
 
-@pytest.mark.slow
 def test_how_often_a_provider_is_called():
     """A direct step never runs again, so no crash can change the request that follows it."""
 

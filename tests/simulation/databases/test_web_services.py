@@ -63,7 +63,6 @@ def test_a_planted_bug_is_found(rule: str) -> None:
     assert simulator().run(run.seed, run.options).violation is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("simulator", [simulator, generated_open.simulator], ids=["call", "open"])
 def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers: int) -> None:
@@ -75,7 +74,6 @@ def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers:
     assert len(list(islice(found, 2))) == 2
 
 
-@pytest.mark.slow
 def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it(monkeypatch) -> None:
     monkeypatch.setattr(SimulatedOpenDatabase, "_do", SimulatedDatabase._do)
     crowds = runs(generated_open.simulator, transactions=8, spread_ms=0)

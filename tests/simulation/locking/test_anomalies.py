@@ -241,7 +241,6 @@ def run_alone(program: str, final: dict[str, list[int]]) -> list[list[int]]:
     return reads
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ANOMALIES)
 def test_the_anomaly_never_occurs_on_serializable_services(name: str, monkeypatch) -> None:
     programs, occurs = ANOMALIES[name]

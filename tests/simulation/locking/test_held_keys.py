@@ -589,7 +589,6 @@ def test_all_holders_share_their_inquiries(shop):
     assert sum(what == "inquire" for _, what, _ in shop.trace[before:]) <= 25
 
 
-@pytest.mark.slow
 def test_a_crowd_of_transfers_commits_with_few_charges(shop):
     pairs = [random.Random(number).sample("abcdefghij", 2) for number in range(100)]
     keys = [
@@ -602,7 +601,6 @@ def test_a_crowd_of_transfers_commits_with_few_charges(shop):
     assert max(charges) <= 5
 
 
-@pytest.mark.slow
 def test_a_waiter_gives_up_the_connection_that_its_holder_needs(monkeypatch):
     with monkeypatch.context() as planted:
         planted.setattr(holders, "Holder", lambda *fields: Holder(*fields[:4]))

@@ -110,7 +110,6 @@ def test_a_timeout_outlasts_the_replays_of_a_waiter_that_steps_aside(shop):
     assert shop.end(waiter) == "E_TIMEOUT"
 
 
-@pytest.mark.slow
 def test_rewinds_and_replacements_share_the_limit_of_eleven_keys(shop):
     holder_with_parts(shop, 13)
     waiter = shop.order([write("b"), CHARGE, INSERT, CHARGE, write("a")], "start")

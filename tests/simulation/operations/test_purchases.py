@@ -78,7 +78,6 @@ def test_a_cancel_of_a_paid_order_whose_backup_has_only_its_first_wait_is_found(
         assert simulator().run(run.seed, options).violation is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("begun", "signal"), [("shared", 1.0), ("apart", 0.0)])
 def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_flows(begun, signal):
     """The flow's lost run may have committed, so the services keep the vote while it sleeps."""
@@ -104,7 +103,6 @@ def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_fl
     pytest.fail("no such vote has blocked a flow")
 
 
-@pytest.mark.slow
 def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> None:
     books = 2
     options = Options(

@@ -123,7 +123,6 @@ BUGS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_generated_schedules_find_a_planted_bug(bug: str, monkeypatch) -> None:
     monkeypatch.setattr("raytx.orchestrator.transaction_log.append.SEEN", {}, raising=False)
@@ -154,7 +153,6 @@ def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost()
     assert [ended.outcome(key) for key in keys] == ["COMMITTED"] * 3
 
 
-@pytest.mark.slow
 # The first seed only shortens the search.
 @pytest.mark.parametrize(("begun", "first_seed"), [("shared", 0), ("apart", 102)])
 def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted(begun, first_seed) -> None:

@@ -26,7 +26,6 @@ def explored(seeds: int = SEEDS):
     return simulator, explore(simulator, range(seeds))
 
 
-@pytest.mark.slow
 def test_no_hold_remains_at_a_provider() -> None:
     simulator, found = explored()
     if found.violation is not None:
@@ -48,7 +47,6 @@ def _without_call(self, work, row, this_round):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "wrong"),
     [
@@ -71,14 +69,12 @@ def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wro
     assert text.startswith(("the provider of cards has", "cards sent its last void"))
 
 
-@pytest.mark.slow
 def test_no_crash_or_lost_message_leaves_a_hold() -> None:
     workload = Workload(app, "buy")
     report = sweep(workload, Simulator(workload).books, pairs_max=0, refusing=[])
     assert report.violation is None, report.violation
 
 
-@pytest.mark.slow
 def test_no_sequence_of_events_leaves_an_authorization_behind() -> None:
     """The request may arrive at any point relative to the cancel, both voids and a crash."""
     ends = Counter()

@@ -225,7 +225,6 @@ def test_an_order_that_times_out_in_the_queue_never_reaches_the_provider() -> No
     assert cards.calls == {"prepare": 1, "commit": 1}
 
 
-@pytest.mark.slow
 def test_lasting_overload_does_not_waste_the_permits_on_orders_about_to_time_out() -> None:
     scenario = given(app_of(Gateway(RateLimit(4))))
     for number in range(120):
@@ -284,7 +283,6 @@ def test_an_attribute_of_the_apps_own_must_be_allowed_and_limits_nothing(own: ob
     assert outcomes(scenario) == {"COMMITTED": 3}
 
 
-@pytest.mark.slow
 def test_random_faults_raise_no_false_alarm_about_a_low_limit() -> None:
     workload = Workload(app_of(Gateway(RateLimit(1 / 3_600))), "woken")
     assert explore(Simulator(workload), range(8)).violation is None

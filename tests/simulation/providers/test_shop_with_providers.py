@@ -14,7 +14,6 @@ def app() -> App:
     return strict_shop()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("saga", ["place_order", "return_items"])
 def test_no_schedule_leaves_money_held(app: App, saga: str) -> None:
     found = explore(Simulator(Workload(app, saga)), range(20))
@@ -29,7 +28,6 @@ def test_a_payment_whose_answer_is_late_is_undone(app: App) -> None:
     )
 
 
-@pytest.mark.slow
 def test_the_services_keep_the_contract(app: App) -> None:
     for report in check_app(app, services=["cards", "notification"], cases=20):
         assert report.ok, report

@@ -8,7 +8,6 @@ from collections import Counter, defaultdict
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 
-import pytest
 from rich.console import Console
 
 from raytx import App, Flow, Refused, Service, Tx
@@ -132,7 +131,6 @@ def compared(books_of, orders):
     return workload.found
 
 
-@pytest.mark.slow
 def test_a_timeline_claims_nothing_that_the_provider_has_not_done():
     found = compared(lambda txn: BOOKS[txn], ORDERS)
     assert found.false_claims == []
@@ -140,7 +138,6 @@ def test_a_timeline_claims_nothing_that_the_provider_has_not_done():
         assert found.states[state] >= 5, found.states
 
 
-@pytest.mark.slow
 def test_the_comparison_notices_each_kind_of_false_claim():
     found = compared(lambda _: set(), 40)
     assert {effect for effect, _ in found.false_claims} == set(CLAIMS)

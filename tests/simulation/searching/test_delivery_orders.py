@@ -132,7 +132,7 @@ def outcomes_of_every_order(name: str, refusing: str) -> Iterator[str]:
         ("a_b", "a", "ABORTED", 1),
         ("a_b", "b", "ABORTED", 6),
         ("both", "", "COMMITTED", 36),
-        pytest.param("both", "a", "ABORTED", 100, marks=pytest.mark.slow),
+        ("both", "a", "ABORTED", 100),
     ],
 )
 def test_every_delivery_order_gives_a_correct_outcome(

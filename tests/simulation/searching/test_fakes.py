@@ -240,7 +240,6 @@ def test_the_fixtures_leave_out_a_service_without_settings(raytx_connect):
     assert "RAYTX_SHOP_BASE_URL" in client.submit(local, {"steps": ["shop.buy"]}).outcome().message
 
 
-@pytest.mark.slow
 def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
     for flow, app in ("local", "small"), ("remote", "small_faked"):
         results = run_all(CheckPlan(f"{__name__}:{flow}", f"{__name__}:{app}", seeds=5, pairs=0))

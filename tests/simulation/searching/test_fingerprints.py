@@ -41,7 +41,6 @@ def digest_of_an_order(**options) -> str:
     return fingerprint.digest
 
 
-@pytest.mark.slow
 def test_another_process_records_the_same_digest(tmp_path):
     here = tmp_path / "here"
     there = tmp_path / "there"
@@ -52,7 +51,6 @@ def test_another_process_records_the_same_digest(tmp_path):
     assert run("tests.simulation.fingerprints", "compare", here, there).returncode == 1
 
 
-@pytest.mark.slow
 def test_a_change_that_the_trace_does_not_show_alters_the_digest():
     trace = run_case(SEED).digest
     digest = fingerprint_of(SEED)
@@ -79,7 +77,6 @@ def test_a_deadline_alters_the_digest():
     assert digest_of_an_order() == digest_of_an_order() != digest_of_an_order(duration_ms=500)
 
 
-@pytest.mark.slow
 def test_the_plugin_records_only_the_tests_that_use_a_core(tmp_path):
     sample = tmp_path / "test_sample.py"
     sample.write_text(SAMPLE)

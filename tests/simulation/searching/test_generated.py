@@ -52,7 +52,6 @@ async def _keep_lock_rows(*_) -> None: ...
         ),
     ],
 )
-@pytest.mark.slow
 def test_a_planted_bug_is_found(owner: type, name: str, wrong: object, options: dict) -> None:
     with patch.object(owner, name, wrong):
         run = first_failure(**options)
@@ -66,7 +65,6 @@ def test_an_erasure_that_misses_the_ledgers_is_found() -> None:
     assert simulator(on_disk=True).run(run.seed, run.options).violation is None
 
 
-@pytest.mark.slow
 def test_a_failing_schedule_is_shrunk_and_printed_with_its_command() -> None:
     with patch.object(LockTable, "conflicts", lambda *_: {}):
         run = first_failure(transactions=16, double=0.1)
@@ -91,12 +89,10 @@ def test_a_key_that_one_step_deletes_and_the_next_restores_changes_no_range() ->
     assert run.committed == 6
 
 
-@pytest.mark.slow
 def test_generated_schedules_reach_every_situation() -> None:
     assert {one for run in witnesses() for one in run.reached.situations} == set(Situation)
 
 
-@pytest.mark.slow
 def test_a_few_schedules_give_every_check_something_to_compare(monkeypatch) -> None:
     reached = Counter[str]()
     findings = schedule.findings

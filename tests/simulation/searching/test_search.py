@@ -105,7 +105,6 @@ def test_the_search_goes_on_and_keeps_one_run_of_each_violation() -> None:
     assert found.failures == 3
 
 
-@pytest.mark.slow
 def test_the_number_of_workers_does_not_change_the_schedules() -> None:
     one, two = (searched(made_up, 2 * search.IN_PROCESS, workers) for workers in (1, 2))
     assert one.explored.traces == two.explored.traces
@@ -115,7 +114,6 @@ def dies_in_a_worker(seed: int, variation: str) -> Run:
     return os._exit(1) if parent_process() else made_up(seed, variation)
 
 
-@pytest.mark.slow
 def test_a_worker_that_dies_ends_the_search_with_advice() -> None:
     with pytest.raises(DefiniteError, match="--workers 1"):
         searched(dies_in_a_worker, 2 * search.IN_PROCESS, workers=2)
@@ -159,7 +157,6 @@ def blocks(pipe: Path, _cases: list[Case]) -> None:
         raise
 
 
-@pytest.mark.slow
 def test_an_interrupted_search_unwinds_a_blocked_worker(tmp_path) -> None:
     def chunks():
         yield Search(partial(blocks, pipe), Case(0)), 1

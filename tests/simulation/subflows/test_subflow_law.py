@@ -21,7 +21,6 @@ from simulation.box_office import (
     with_timeout,
 )
 
-pytestmark = pytest.mark.slow
 ASLEEP = [take_seat("A"), sleep_s(900_000)]
 PARKED = [take_seat("A"), sleep_s(1), RAISING_CALL]
 RUNNING = [take_seat("A"), sleep_s(1), POLLED_CALL]

@@ -61,7 +61,6 @@ def test_parents_that_fill_their_shard_do_not_keep_their_children_out():
     assert run.reached.situations[Situation.SUBFLOW_DO] == 2
 
 
-@pytest.mark.slow
 def test_generated_orders_break_no_guarantee():
     for seed in range(40):
         assert subflow_orders.simulator().run(seed).violation is None, seed

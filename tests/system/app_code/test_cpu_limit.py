@@ -118,7 +118,6 @@ def test_every_form_of_endless_loop_is_interrupted(limit, monkeypatch, body) -> 
     assert sys.getrecursionlimit() == depth
 
 
-@pytest.mark.slow
 def test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit, monkeypatch):
     def work() -> None:
         try:

@@ -4,7 +4,6 @@ import pytest
 
 from integration.user_programs import run
 
-pytestmark = pytest.mark.slow
 SETTINGS = 'INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]'
 MODELS = "from django.contrib.auth.models import User"
 OWN_SETUP = """

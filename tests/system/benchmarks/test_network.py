@@ -42,7 +42,6 @@ def test_a_commit_of_an_order_for_a_missing_item_is_noticed():
         Callers(0).run(lambda *_: True, seconds=0, callers=1, rows=1)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("postgres_installed")
 @pytest.mark.parametrize(
     ("module", "words", "expected"),

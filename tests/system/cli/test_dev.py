@@ -55,7 +55,6 @@ def value_in(url, query="SELECT count FROM stock"):
         return database.execute(query).fetchone()[0]
 
 
-@pytest.mark.slow
 def test_each_mistake_is_shown_once_and_the_next_save_recovers(project):
     folder = project()
     with dev_terminal(folder) as dev:
@@ -88,7 +87,6 @@ def test_each_mistake_is_shown_once_and_the_next_save_recovers(project):
         assert are_gone(family)
 
 
-@pytest.mark.slow
 def test_a_breakpoint_has_the_terminal_and_a_save_ends_it(project):
     with dev_terminal(project()) as dev:
         dev.expect(RUNNING)
@@ -108,7 +106,6 @@ def test_a_breakpoint_has_the_terminal_and_a_save_ends_it(project):
         assert termios.tcgetattr(dev._terminal) == settings
 
 
-@pytest.mark.slow
 def test_an_edit_that_does_not_fit_names_the_sleepers_until_a_fresh_start(project):
     folder = project()
     with dev_terminal(folder) as dev:
@@ -134,7 +131,6 @@ def test_an_edit_that_does_not_fit_names_the_sleepers_until_a_fresh_start(projec
         assert "warning: no flow lists" in dev.edit(APP, "[payments, loyalty,", "[payments,")
 
 
-@pytest.mark.slow
 def test_private_databases_outlast_a_kill_but_no_process_does(project, postgres_installed):
     backend = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
     folder = project("--postgres")
@@ -164,7 +160,6 @@ def test_private_databases_outlast_a_kill_but_no_process_does(project, postgres_
         assert "whsec_" not in dev.edit(APP, "2_500", "2_600")
 
 
-@pytest.mark.slow
 def test_a_fresh_start_frees_the_rows_of_a_supplied_database_and_keeps_them(
     project, postgres_installed
 ):
@@ -224,7 +219,6 @@ def test_only_the_projects_own_source_restarts_the_app(tmp_path):
     assert [name for name in source + others if is_source(root / name, root)] == source
 
 
-@pytest.mark.slow
 def test_a_save_in_an_editable_package_or_a_linked_env_file_restarts_the_app(
     project, tmp_path, monkeypatch
 ):
@@ -241,7 +235,6 @@ def test_a_save_in_an_editable_package_or_a_linked_env_file_restarts_the_app(
         dev.edit("../shared.env", "1", "22", "sees 5 22")
 
 
-@pytest.mark.slow
 def test_a_schema_file_does_not_run_on_a_database_that_has_tables(project, postgres_installed):
     file = project("--postgres") / "schema/stock.sql"
     schema = file.read_text()

@@ -16,7 +16,6 @@ def run_app(folder, *, as_dev):
     connect(folder.path, app=app, in_process=True, settings=Settings(fail_fast=as_dev)).close()
 
 
-@pytest.mark.slow
 def test_the_users_files_in_the_folder_are_kept(tmp_path):
     (tmp_path / ".gitignore").write_text("mine\n")
     folder = DevFolder(tmp_path)
@@ -31,7 +30,6 @@ def test_the_users_files_in_the_folder_are_kept(tmp_path):
     assert (tmp_path / ".gitignore").read_text() == "mine\n"
 
 
-@pytest.mark.slow
 def test_data_that_has_run_outside_development_is_kept(tmp_path):
     folder = DevFolder(tmp_path)
     with folder.claim():
@@ -45,7 +43,6 @@ def test_data_that_has_run_outside_development_is_kept(tmp_path):
             run_app(folder, as_dev=True)
 
 
-@pytest.mark.slow
 def test_the_folder_of_a_start_that_has_failed_is_used(tmp_path):
     data = tmp_path / "data"
     words = ["up", "--in-process", "--data", str(data), "--app", "missing:app"]

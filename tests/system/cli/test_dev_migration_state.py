@@ -10,7 +10,7 @@ from dev_terminal import RUNNING, STOPPED, dev_terminal
 from integration.user_programs import run
 from raytx.cli.dev.private_server import stop_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 COUNT_RUN = 'print(end=".", file=open("runs", "a"), flush=True)\n'
 REVISION = """
 from alembic import op

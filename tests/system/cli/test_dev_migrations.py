@@ -10,7 +10,7 @@ from integration.user_programs import run
 from manual import block_with, blocks
 from raytx.cli.dev.private_server import stop_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 RAYTX = ("-m", "raytx.cli.main")
 ELSEWHERE = "postgresql://shop@/real?host=/nonexistent"
 MIGRATE = """

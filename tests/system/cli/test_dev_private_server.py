@@ -9,7 +9,7 @@ from child_processes import ChildProcess
 from raytx import DefiniteError
 from raytx.cli.dev.private_server import PrivateServer, stop_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 
 
 @pytest.fixture

@@ -161,7 +161,6 @@ def test_an_app_that_chooses_its_fake_by_an_unset_variable_keeps_it():
     assert "starts again" not in ended.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "code"),
     [
@@ -178,7 +177,6 @@ def test_an_app_that_needs_a_variable_is_tested_again_and_gets_one_report(place,
     assert json.loads(ended.stdout)["tracebacks"] == []
 
 
-@pytest.mark.slow
 def test_an_import_that_fails_with_the_file_too_is_reported_once():
     ended = result_of(on_import="1 / 0")
     assert ended.returncode == 2
@@ -235,7 +233,6 @@ app = App(flows=[buy])
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "driver", "in_provider"),
     [
@@ -272,7 +269,6 @@ cursor.execute("SELECT * FROM orders")
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("autocommit", "part"),
     [(True, ("--only", "contract")), (False, ("--only", "simulator", "--workers", "2"))],

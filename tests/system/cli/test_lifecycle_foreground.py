@@ -8,7 +8,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
-import pytest
 
 from child_processes import ChildProcess
 from containers import NEW_CONTAINER, needs_containers
@@ -45,7 +44,6 @@ def foreground(folder, app, *prefix):
                     send_signal(process, signal.SIGKILL)
 
 
-@pytest.mark.slow
 def test_sigterm_during_the_start_stops_the_supervisor(tmp_path):
     with foreground(tmp_path, SLOW_APP) as (up, (supervisor, *_)):
         send_signal(up, signal.SIGTERM)
@@ -53,7 +51,6 @@ def test_sigterm_during_the_start_stops_the_supervisor(tmp_path):
         assert identify(supervisor.pid) is None
 
 
-@pytest.mark.slow
 def test_the_supervisor_ends_with_a_killed_command(tmp_path):
     with foreground(tmp_path, APP) as (up, _):
         send_signal(up, signal.SIGKILL)

@@ -22,7 +22,6 @@ def settings_of(folder):
     return tomllib.loads((folder / "pyproject.toml").read_text())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--postgres"]])
 def test_a_project_passes_its_own_checks(tmp_path, options, postgres_installed):
     folder = tmp_path / "shop"
@@ -70,7 +69,6 @@ def test_nothing_is_written_if_a_file_is_in_the_way(tmp_path, name):
     assert [file.read_text() for file in tmp_path.iterdir()] == ["mine"]
 
 
-@pytest.mark.slow
 def test_the_project_of_the_tutorial_passes_its_test(tmp_path, postgres_installed):
     assert new(tmp_path / "shop", "--template", "tutorial").exit_code == 0
     assert "1 passed" in run(tmp_path / "shop", "-m", "pytest")[-1]

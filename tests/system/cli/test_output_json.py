@@ -76,7 +76,6 @@ def test_outcomes_and_answers_can_be_parsed() -> None:
         ("load", "--workload", "talkative:say", "--orders", "1", "--dry-run"),
     ],
 )
-@pytest.mark.slow
 def test_child_processes_and_c_libraries_cannot_break_the_result(tmp_path, command) -> None:
     noise = "import ctypes, os\nos.system('echo from a child')\nctypes.CDLL(None).puts(b'from C')"
     (tmp_path / "talkative.py").write_text(noise + APP)

@@ -30,7 +30,6 @@ app = App(flows=[invite])
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("target", [["entry:app"], ["entry:invite", "--app", "party:app"]])
 def test_the_replay_imports_the_named_module(tmp_path, monkeypatch, target):
     monkeypatch.chdir(tmp_path)

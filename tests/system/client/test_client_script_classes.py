@@ -74,7 +74,6 @@ def run(folder: Path, *arguments: str) -> list[str]:
 
 
 @pytest.mark.parametrize("script", ["post.py", "post/__main__.py"])
-@pytest.mark.slow
 def test_a_script_and_the_programs_that_import_it_share_data(tmp_path: Path, script: str) -> None:
     (tmp_path / script).parent.mkdir(exist_ok=True)
     (tmp_path / script).write_text(SCRIPT)
@@ -104,15 +103,13 @@ with connect("data", app=app, in_process=True) as client:
     assert run(tmp_path, "post.py", program) == ["a", "added"]
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_a_script_on_ray_gets_its_own_classes(tmp_path: Path) -> None:
     (tmp_path / "post.py").write_text(SCRIPT)
     program = "place('a', app=app, in_process=True); place('b', app='post:app')"
     assert run(tmp_path, "post.py", program) == ["a", "b"]
 
 
-@pytest.mark.slow
 def test_a_worker_can_run_a_function_that_was_pickled_with_its_classes(tmp_path: Path) -> None:
     (tmp_path / "post.py").write_text(SCRIPT)
     task = """

@@ -93,7 +93,6 @@ async def use(client: Client, saga: Saga) -> None:
 """
 
 
-@pytest.mark.slow
 def test_mypy_finds_exactly_the_wrong_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

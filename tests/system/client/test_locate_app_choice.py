@@ -10,8 +10,6 @@ import pytest
 from child_processes import ChildProcess
 from polling import WAIT_S
 
-pytestmark = pytest.mark.slow
-
 FLOWS = """
 import os
 from decimal import Decimal

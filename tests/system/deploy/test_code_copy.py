@@ -113,7 +113,6 @@ def seen(data: Path, code: code_copy.DeployedCode, expression: str, *entries: Pa
     return done.stdout.strip()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", PROJECTS)
 def test_actors_import_the_code_that_was_deployed(tmp_path: Path, name: str) -> None:
     files, folders, app, expression = PROJECTS[name]
@@ -162,7 +161,6 @@ def test_files_beside_the_code_are_reachable_through_dunder_file_but_not_copied(
     )
 
 
-@pytest.mark.slow
 def test_the_code_copy_is_private_and_replaces_earlier_copies(tmp_path: Path) -> None:
     project = lay_out(tmp_path / "project", {"shop.py": APP})
     data = tmp_path / "data"

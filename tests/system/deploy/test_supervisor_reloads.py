@@ -76,7 +76,6 @@ def crash(directory: DataDirectory) -> DeploymentRecord:
     return record
 
 
-@pytest.mark.slow
 def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
     tmp_path: Path,
 ) -> None:
@@ -98,7 +97,6 @@ def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
         assert second.crash == "the supervisor was killed by signal 9"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action", ["down", "up", "delete", "SIGTERM"])
 def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
@@ -126,7 +124,6 @@ def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) 
         assert directory.running() is None
 
 
-@pytest.mark.slow
 def test_a_restart_never_deploys_edits_in_place_of_a_lost_copy(tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
     shop.parent.mkdir()
@@ -170,7 +167,6 @@ if "--crash" in sys.argv:
         assert directory.record().state == "stopped"
 
 
-@pytest.mark.slow
 def test_reloads_still_work_after_a_request_could_not_be_read(tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
     shop.parent.mkdir()
@@ -202,7 +198,6 @@ def test_down_waits_for_a_start_that_has_no_record_yet(tmp_path: Path) -> None:
         assert directory.record().state == "stopped"
 
 
-@pytest.mark.slow
 def test_a_deployment_stops_once_its_directory_is_deleted(tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
     shop.parent.mkdir()
@@ -301,7 +296,6 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     assert next_run(directory, third).namespace == "newer"
 
 
-@pytest.mark.slow
 def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
     shop.parent.mkdir()
@@ -318,7 +312,6 @@ def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path
         assert directory.read_note(BACKUP_NOTE)
 
 
-@pytest.mark.slow
 def test_a_client_finds_the_copy_of_an_app_whose_source_is_gone(tmp_path: Path) -> None:
     shop = tmp_path / "project/travel/trips.py"
     shop.parent.mkdir(parents=True)

@@ -70,7 +70,6 @@ def write_apps(folder):
         shutil.copy(example, folder)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("app", APPS)
 def test_the_app_passes(app, tmp_path):
     write_apps(tmp_path)

@@ -10,7 +10,7 @@ from manual_shell import Shell
 from raytx import connect
 from raytx.testing.postgres_server import PostgresServer
 
-pytestmark = [pytest.mark.slow, pytest.mark.on_ray]
+pytestmark = pytest.mark.needs_ray
 
 # The operators' guides mention rentals and a parked shipment, so this app has both.
 ORDERS_APP = """

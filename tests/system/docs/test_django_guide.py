@@ -73,7 +73,6 @@ def test_the_flows_are_those_of_the_shop():
     assert flows_of(PROJECT) == flows_of(EXAMPLES / "shop")
 
 
-@pytest.mark.slow
 def test_the_commands_work_and_pytest_leaves_the_running_site_alone(shell, server):
     port = shell.new_port()
     for command, shown in prepare(shell):
@@ -88,32 +87,27 @@ def test_the_commands_work_and_pytest_leaves_the_running_site_alone(shell, serve
     assert "audit ok" in shell.run("raytx audit")
 
 
-@pytest.mark.slow
 def test_the_project_passes_raytx_test(shell):
     _, (command, shown) = commands("$ pytest")
     assert shows(shell.run(f"{command} 2>&1"), shown)
 
 
-@pytest.mark.slow
 def test_a_wait_inside_a_transaction_ends_with_the_holder_of_the_lock(shell):
     (shell.folder / "tests/test_wrong.py").write_text(WRONG_FORMS)
     assert "2 passed" in shell.run("pytest -n 2 tests/test_wrong.py")
 
 
-@pytest.mark.slow
 def test_a_permanent_failure_of_a_mail_is_not_repeated(shell):
     (shell.folder / "tests/test_mail.py").write_text(MAIL_FAILURES)
     assert "2 passed" in shell.run("pytest tests/test_mail.py")
 
 
-@pytest.mark.slow
 def test_without_the_option_the_error_names_it(shell):
     shell.run("export DATABASE_URL=postgresql://127.0.0.1:1/dev $(cat dev.env)")
     options = "-o raytx_project=false --ds config.settings -k lost_answer"
     assert "set raytx_project = true" in shell.run(f"pytest {options}; test $? = 1")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -153,8 +147,7 @@ def test_a_web_server_sells_each_lamp_once_through_a_kill(shell, server, command
     assert "audit ok" in shell.run("raytx audit")
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_actors_on_ray_set_django_up(shell, server):
     prepare(shell)
     shell.stop_later(shell.environment["RAYTX_DATA"])

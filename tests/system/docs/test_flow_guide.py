@@ -135,7 +135,6 @@ def test_the_scenario_of_the_page_passes(folder):
     import_module("test_checkout").test_the_credit_pays_if_the_provider_is_too_slow()
 
 
-@pytest.mark.slow
 def test_the_flows_pass_a_strict_test(folder):
     (folder / "all_flows.py").write_text(ALL_FLOWS)
     (folder / "pyproject.toml").write_text(

@@ -45,7 +45,6 @@ def test_the_readme_quotes_its_code_unchanged():
     assert buy in FRONT_PAGE
 
 
-@pytest.mark.slow
 def test_an_empty_shelf_rolls_the_voucher_back_and_releases_the_money(tmp_path, monkeypatch):
     (script,) = blocks("py", FRONT_PAGE)
     (tmp_path / "provider.py").write_text(PROVIDER)
@@ -66,7 +65,6 @@ def test_the_banks_commit_and_abort_in_two_databases(tmp_path):
     assert run(tmp_path, "two_banks.py") == OUTPUTS["two_banks"]
 
 
-@pytest.mark.slow
 def test_the_banks_pass_a_strict_test(tmp_path):
     write_examples(tmp_path)
     (tmp_path / "bank.sql").write_text(re.search('SCHEMA = "(.*)"', EXAMPLES["two_banks"])[1])

@@ -32,7 +32,6 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[App]:
         sys.modules.pop(name, None)
 
 
-@pytest.mark.slow
 def test_the_example_keeps_the_contract(app: App) -> None:
     reports = check_app(app, cases=20)
     assert [report.ok for report in reports] == [True, True], reports

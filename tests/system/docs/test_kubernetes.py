@@ -34,7 +34,6 @@ def test_a_mistake_is_found(right: str, wrong: str) -> None:
         check(DEPLOYMENT.replace(right, wrong))
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("docker-compose"), reason="needs docker-compose")
 @pytest.mark.parametrize("key", ["healthcheck", "health_check"])
 def test_compose_accepts_the_file_but_no_misspelt_key(key: str, tmp_path) -> None:

@@ -112,7 +112,6 @@ def test_a_review_that_comes_too_late_leaves_no_hold(market, placed):
     assert_no_hold(ended)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("market")
 def test_the_marketplace_keeps_the_contract_and_survives_random_failures():
     arguments = ["test", "marketplace:checkout", "--seeds", "8", "--only", "contract,simulator"]
@@ -120,7 +119,6 @@ def test_the_marketplace_keeps_the_contract_and_survives_random_failures():
     assert result.exit_code == 0, result.output
 
 
-@pytest.mark.slow
 def test_mypy_accepts_the_example_and_finds_each_mistake(tmp_path, monkeypatch):
     from mypy import api  # noqa: PLC0415 - slow to import
 

@@ -43,7 +43,6 @@ def raytx_test(tmp_path, monkeypatch):
     sys.modules.pop("guide_cards", None)
 
 
-@pytest.mark.slow
 def test_the_example_passes(raytx_test):
     """test_examples.py checks its contract."""
     ended = raytx_test(SOURCE, "--only", "sweep,simulator", "--seeds", "25", "--pairs", "0")
@@ -62,7 +61,6 @@ def test_a_replaced_process_sends_no_prepare_after_a_rate_limit(raytx_test, monk
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-@pytest.mark.slow
 def test_a_bug_shows_in_the_providers_books(raytx_test, mistake, monkeypatch):
     # Shrinking takes hundreds of schedules, and has tests of its own.
     monkeypatch.setattr("raytx.testing.Simulator.shrink", lambda _, run: run)
@@ -81,7 +79,6 @@ def test_the_sweep_prints_the_command_that_repeats_a_failure(raytx_test):
     assert raytx_test(source, *options.split()).stdout == first.stdout
 
 
-@pytest.mark.slow
 def test_a_client_attribute_may_change_if_that_is_declared(raytx_test):
     source = SOURCE.replace(VOID, f"self.provider.last = call.reference; {VOID}")
     refused = raytx_test(source, "--only", "contract")

@@ -9,10 +9,12 @@ from redis import Redis
 from brokers import BAD_MESSAGES, DECLINED_MINOR, message, outcomes, redis_server, script, shop
 from polling import until
 
-pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
+pytestmark = [
+    pytest.mark.needs_redis,
+    pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server"),
+]
 
 
-@pytest.mark.slow
 def test_orders_come_from_a_stream_and_go_to_another_in_commit_order(tmp_path, monkeypatch):
     with (
         redis_server(tmp_path, monkeypatch),

@@ -36,7 +36,6 @@ def ticket(customer: str) -> dict:
     return {"customer": customer, "show": "gala"}
 
 
-@pytest.mark.slow
 def test_a_correction_my_bookings_and_the_sales_report(app):
     correct, report = blocks("console", PAGE)
     with connect("theatre-data", app="theatre_app:app", in_process=True) as client:

@@ -42,7 +42,6 @@ def shell(postgres_installed, tmp_path):
         yield shell
 
 
-@pytest.mark.slow
 def test_the_projects_own_tests_pass(shell):
     (scenarios, _), (simulation, _) = commands("$ pytest")
     assert "5 passed" in shell.run(scenarios)
@@ -87,7 +86,6 @@ def versions_of_open_flows(shell):
     return {one["key"]: one["version"] for one in listed}
 
 
-@pytest.mark.slow
 def test_the_books_balance_through_kills_an_outage_and_a_deploy(shell):
     provider = shell.enter_context(ShopProvider())
     first, second = start_shop(shell, provider)

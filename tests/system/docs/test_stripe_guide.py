@@ -181,7 +181,7 @@ def test_an_event_about_something_else_is_accepted(monkeypatch, found):
     assert response.status_code == 204
 """
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 
 
 def test_the_shop_passes_its_own_tests(tmp_path):

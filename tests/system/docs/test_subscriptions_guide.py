@@ -8,7 +8,7 @@ import pytest
 from integration.user_programs import run
 from manual import EXAMPLES, block_with, write_examples
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 A_CANCEL_DURING_THE_CHARGE = """
 
 def test_a_cancel_during_the_charge_refunds_it():

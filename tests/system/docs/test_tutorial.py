@@ -2,8 +2,6 @@
 
 import os
 
-import pytest
-
 from manual import ROOT, TUTORIAL, blocks
 from manual_reader import Reader
 from manual_shell import Shell
@@ -16,7 +14,6 @@ def test_the_page_shows_the_files_of_its_project():
         assert text == (ROOT / "docs/examples/tutorial" / title.split()[1]).read_text()
 
 
-@pytest.mark.slow
 def test_the_tutorial_works_from_the_first_block_to_the_last(postgres_installed, tmp_path):
     clone = tmp_path / "clone"
     clone.mkdir()

@@ -42,7 +42,6 @@ def append(file, text):
     file.write_text(file.read_text() + text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", DATABASE_OPTIONS)
 def test_uwsgi_serves_orders_and_no_connection_is_left(shell, server, kind):
     def sql(statement):

@@ -95,13 +95,11 @@ def python(tmp_path: Path):
     return run
 
 
-@pytest.mark.slow
 def test_the_travel_agency_the_commands_and_the_console_work(python) -> None:
     assert python("trip.py", RAYTX_IN_PROCESS="1").splitlines() == OUTPUTS["trip"]
     assert "without Ray" in python("-c", BESIDE)
 
 
-@pytest.mark.slow
 def test_the_airline_app_passes_raytx_test(python) -> None:
     command = "test trips:trip --seeds 5 --pairs 1"
     assert "simulator" in python("-m", "raytx.cli.main", *command.split())

@@ -432,7 +432,6 @@ asyncio.run(main())
         ("regular_expression", -signal.SIGPROF, "in regular_expression"),
     ],
 )
-@pytest.mark.slow
 def test_a_stuck_process_exits_and_names_its_line(stuck: str, code: int, says: str) -> None:
     program = [sys.executable, "-c", PROCESS.format(stuck=stuck)]
     ended = subprocess.run(program, capture_output=True, text=True, timeout=WAIT_S, check=False)

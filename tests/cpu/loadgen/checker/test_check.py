@@ -5,7 +5,6 @@ from __future__ import annotations
 import tracemalloc
 
 import msgspec
-import pytest
 
 from raytx.loadgen.checker.balances import SERVICES, Expected
 from raytx.loadgen.checker.report import CheckReport
@@ -50,7 +49,6 @@ class EarlierOrders(MemoryLog):
             )
 
 
-@pytest.mark.slow
 def test_earlier_orders_in_a_directory_take_little_memory():
     log = EarlierOrders(2_000)
     report = CheckReport()

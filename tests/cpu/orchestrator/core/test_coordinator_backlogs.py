@@ -90,7 +90,6 @@ def test_a_stalled_backlog_leaves_room_for_timers_and_other_flows(trouble) -> No
     assert bench.calls("other")[0].call.backlog == "other"
 
 
-@pytest.mark.slow
 def test_an_outage_does_not_fill_the_room_for_timers_with_parked_starts() -> None:
     bench = Backlog(DOWN)
     bench.start(300)
@@ -124,7 +123,6 @@ def test_a_full_bulkhead_admits_a_few_ticks_of_another_flow(monkeypatch) -> None
     assert said[-5:] == ["", "E_OVERLOADED", "", "", "E_OVERLOADED"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", [QUEUED, REJECTED, POLLING])
 def test_waiting_flows_are_not_visited_every_second(trouble) -> None:
     bench = Backlog(trouble, open_max=4_096, service_limits=ServiceLimitsPolicy(repeats_per_s=2))

@@ -16,7 +16,6 @@ from unit.storage.disk_bench import LOG, TEMPLATE
 AROUND = 160
 
 
-@pytest.mark.slow
 def test_every_flipped_byte_in_the_metadata_is_refused_or_harmless() -> None:
     content = TEMPLATE.fork("meta").contents()[str(LOG)]
     # The last occurrence is in the table's rows. The schema on the first page also contains the

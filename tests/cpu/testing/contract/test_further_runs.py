@@ -154,7 +154,6 @@ def no_other_processes(monkeypatch):
     monkeypatch.setattr(flows, "HASH_SEEDS", ())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("careless", ["void", "refund"])
 def test_the_order_of_the_flows_does_not_decide_which_handlers_are_checked(careless):
     for order in list(permutations([place, pay, cancel, refund]))[::5]:

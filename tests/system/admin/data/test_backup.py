@@ -85,7 +85,6 @@ def copied(sales: Sales, to: Path) -> AuditReport:
     return audit(to, app)
 
 
-@pytest.mark.slow
 def test_every_backup_of_a_running_shop_passes_the_audit(
     sales: Sales, sell_between, tmp_path: Path
 ) -> None:

@@ -60,8 +60,7 @@ def test_a_service_that_is_left_out_is_reported_once_and_returns_with_its_data(t
     assert re.findall(r"extra_services=\[(\w+)", caplog.text) == ["visits"]
 
 
-@pytest.mark.slow
-@pytest.mark.on_ray
+@pytest.mark.needs_ray
 def test_up_and_reload_report_it_until_the_service_is_back(tmp_path):
     def warns(*command, extra=""):
         (tmp_path / "tours.py").write_text(TOURS.format(extra=extra))

@@ -70,7 +70,6 @@ def test_the_child_moves_to_the_newer_version(tmp_path):
     assert len(asked) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("troubles", "app"),
     [

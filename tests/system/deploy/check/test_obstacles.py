@@ -33,7 +33,6 @@ def files_of(hostel: Hostel) -> dict:
     return {one: one.read_bytes() for one in files if not one.name.endswith(("-shm", "-wal"))}
 
 
-@pytest.mark.slow
 def test_the_check_lists_each_kind_of_obstacle_once_and_changes_nothing(hostel: Hostel) -> None:
     first, *_ = hostel.run("waits-1", "waits-2", "waits-3", edits=(WRITES,))
     before = files_of(hostel)

@@ -95,7 +95,6 @@ with connect("data", app=app, settings=Settings(stuck_after_ms=5000), in_process
 """
 
 
-@pytest.mark.slow
 def test_a_pause_in_a_debugger_expires_nothing(tmp_path: Path) -> None:
     programs = []
     for where in ("flow", "book", "draft"):

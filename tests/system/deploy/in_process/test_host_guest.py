@@ -105,7 +105,6 @@ with connect("data", app=app, in_process=True) as client:
     assert run_script(tmp_path, program).stdout == "0 False R2\nR3\n"
 
 
-@pytest.mark.slow
 def test_each_app_has_the_decimal_context_of_its_own_import(tmp_path: Path) -> None:
     write_tills(tmp_path)
     program = """

@@ -20,7 +20,6 @@ from system.deploy.in_process.inn import Stay, app, book, booked, hooks, run_scr
 FORKS = "import warnings\nwarnings.filterwarnings('ignore', '.*fork', DeprecationWarning)\n"
 
 
-@pytest.mark.slow
 def test_a_forked_child_uses_the_deployment_and_holds_no_lock(tmp_path: Path) -> None:
     program = """
 client = connect("data", app=app, in_process=True)
@@ -45,7 +44,6 @@ with connect("data", app=app, in_process=True) as client:
     assert ended.stderr == ""
 
 
-@pytest.mark.slow
 def test_a_program_that_daemonizes_is_told_to_connect_again(tmp_path: Path) -> None:
     program = """
 import time
@@ -66,7 +64,6 @@ with connect("data", app=app, in_process=True) as client:
     assert run_script(tmp_path, FORKS + program).stdout == "E_UNREACHABLE\nR2 ['R1', 'R2']\n"
 
 
-@pytest.mark.slow
 def test_threads_and_exit_handlers_work_after_the_main_thread_has_returned(tmp_path: Path) -> None:
     program = """
 import asyncio, atexit, threading
@@ -212,7 +209,6 @@ def test_tracing_tools_such_as_coverage_see_flows_and_handlers(tmp_path: Path) -
     assert {"reserve", "transact_book", "prepare_draft"} <= called
 
 
-@pytest.mark.slow
 def test_ctrl_c_ends_the_program_and_loses_nothing(tmp_path: Path) -> None:
     program = """
 import signal

@@ -124,7 +124,6 @@ def test_two_deployments_in_one_process_are_independent(tmp_path: Path) -> None:
         assert booked(one) == ["R1", "R3"]
 
 
-@pytest.mark.slow
 def test_another_program_shares_the_deployment_unless_it_insists(tmp_path: Path) -> None:
     program = """
 from raytx import DefiniteError
@@ -210,7 +209,6 @@ app = App(services=[mail, rooms], flows=[Saga(name="stay", input=Stay, steps=ste
 """
 
 
-@pytest.mark.slow
 def test_unsent_requests_are_compared_with_those_of_the_previous_code(tmp_path: Path) -> None:
     program = """
 from raytx import DefiniteError

@@ -158,7 +158,6 @@ def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     assert audit(tmp_path, app).ok
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("where", ["book", "draft"])
 def test_an_endless_loop_is_named_and_does_not_run_on_after_the_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str

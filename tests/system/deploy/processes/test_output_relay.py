@@ -92,7 +92,6 @@ def test_text_in_a_message_cannot_pass_for_a_line(rig_of):
     assert "\x1b" not in second
 
 
-@pytest.mark.slow
 def test_long_lines_of_many_processes_stay_whole(rig_of):
     rig = rig_of(as_json=True)
     program = (
@@ -105,7 +104,6 @@ def test_long_lines_of_many_processes_stay_whole(rig_of):
     assert [text[-8:] for text in tracebacks] == ["KeyError"] * 42
 
 
-@pytest.mark.slow
 def test_a_reader_that_has_stopped_blocks_nobody_and_learns_of_the_gap(rig_of, monkeypatch):
     monkeypatch.setattr(output_relay, "QUEUED_BYTES_MAX", 100_000)
     rig = rig_of(as_json=True)

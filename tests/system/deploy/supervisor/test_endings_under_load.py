@@ -12,7 +12,6 @@ from raytx.testing.postgres_server import PostgresServer
 from signals import send_signal
 from silencing_proxy import SilencingProxy, socket_of
 
-pytestmark = pytest.mark.slow
 APP = Path(__file__).with_name("receipts_app.py")
 LISTEN = ("--listen", "127.0.0.1:0")
 CUSTOMERS = 30

@@ -67,7 +67,6 @@ def test_a_refused_start_says_why(up, tmp_path, options, named):
     assert named in json.loads(refused.error_output().splitlines()[-1])["error"]["message"]
 
 
-@pytest.mark.slow
 def test_a_second_start_is_refused_and_a_deleted_directory_ends_the_first(up, tmp_path):
     first = up(tmp_path / "data")
     second = up(tmp_path / "data", waits=False)
@@ -77,7 +76,6 @@ def test_a_second_start_is_refused_and_a_deleted_directory_ends_the_first(up, tm
     assert first.exit_code() == 0
 
 
-@pytest.mark.slow
 def test_a_handler_that_ends_the_process_is_quarantined(up, tmp_path):
     data = tmp_path / "data"
     running = up(data)
@@ -91,7 +89,6 @@ def test_a_handler_that_ends_the_process_is_quarantined(up, tmp_path):
         assert client.submit("add", {}).outcome(WAIT_S).value == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("how", "code"), [("sleep", 3), ("spin in C", -signal.SIGPROF)])
 def test_stuck_code_ends_the_process_and_is_named(up, tmp_path, how, code):
     data = tmp_path / "data"
@@ -119,7 +116,6 @@ def test_replicas_take_over_after_a_stop_and_a_kill(up, postgres_url):
     assert third.exit_code() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["hold the interpreter", "block the actors"])
 def test_a_blocked_replica_is_replaced(up, postgres_url, how):
     blocked = up(postgres_url, *REPLICA, MISBEHAVES="1")

@@ -8,7 +8,6 @@ from polling import WAIT_S
 from raytx import connect
 from raytx.runtime.actor import Process
 
-pytestmark = pytest.mark.slow
 APP = Path(__file__).with_name("thresholds_app.py")
 
 

@@ -14,7 +14,6 @@ from raytx import connect
 from signals import send_signal
 from silencing_proxy import SilencingProxy, socket_of
 
-pytestmark = pytest.mark.slow
 APP = Path(__file__).with_name("managed_app.py")
 
 

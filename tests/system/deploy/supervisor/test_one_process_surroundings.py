@@ -20,7 +20,6 @@ from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.storage.engines import place_at
 from signals import send_signal
 
-pytestmark = pytest.mark.slow
 APP = Path(__file__).with_name("unruly_app.py")
 HOST = "127.0.0.1"
 

@@ -21,7 +21,6 @@ from unit.storage.sqlite.checkpoint_fixtures import (
 )
 
 
-@pytest.mark.slow
 def test_a_long_running_reader_of_an_old_state_is_logged(
     database: OwnedDatabase, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -57,7 +57,6 @@ def group() -> Iterator[Path]:
     where.rmdir()
 
 
-@pytest.mark.slow
 def test_acknowledged_writes_survive_running_out_of_memory(
     tmp_path: Path, group: Path, occurred: Callable[..., None]
 ) -> None:

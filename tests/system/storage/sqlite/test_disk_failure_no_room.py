@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from raytx.storage.sqlite.database import OwnedDatabase, create_database
 from raytx.storage.sqlite.disk import REAL_FILES
 from raytx.storage.sqlite.disk_failure import has_failed
@@ -45,7 +43,6 @@ print("finished")
 """
 
 
-@pytest.mark.slow
 def test_a_file_size_limit_is_not_treated_as_a_broken_disk(tmp_path: Path) -> None:
     path = tmp_path / "shop.sqlite"
     create_database(path, SCHEMA, "shop")

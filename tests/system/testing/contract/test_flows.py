@@ -182,7 +182,6 @@ def test_iteration_over_a_set_is_detected_under_another_hash_seed(monkeypatch) -
     assert "sorted(...)" in finding.told
 
 
-@pytest.mark.slow
 def test_correct_flows_pass_with_every_operation_checked(monkeypatch) -> None:
     monkeypatch.setattr(flows, "HASH_SEEDS", (1,))
     reports = check_app(app, examples=2, cases=2)

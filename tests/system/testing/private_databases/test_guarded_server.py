@@ -13,7 +13,7 @@ from raytx.testing import postgres_server, temporary_databases
 from raytx.testing.private_databases.guarded_server import TemporaryServer
 from raytx.testing.private_databases.reserved_login import reserved_login
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
+pytestmark = pytest.mark.usefixtures("postgres_installed")
 as_root = pytest.mark.skipif(os.getuid() != 0, reason="only root runs the server as another user")
 DUMP = """\ufeff\\restrict Ab3 \t\r
 CREATE TABLE public.stock (count int);

@@ -1,12 +1,9 @@
 """The tests of `Inbox` that take seconds of CPU time."""
 
-import pytest
-
 from unit.orchestrator.core.flows.flow_bench import DAY_MS
 from unit.orchestrator.core.flows.inbox_receive_fixtures import collect, started, value_of
 
 
-@pytest.mark.slow
 def test_a_flow_can_take_all_of_its_1024_events() -> None:
     bench = started(collect)
     bench.is_checked = False

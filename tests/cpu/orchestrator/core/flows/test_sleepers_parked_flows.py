@@ -30,7 +30,6 @@ async def stuck(tx, _) -> None:
 
 
 @pytest.mark.parametrize("function", [buggy, stuck])
-@pytest.mark.slow
 def test_sagas_that_fill_their_wake_quotas_do_not_delay_other_sagas(function) -> None:
     bench = FlowBench(healthy, open_max=SLOTS)
     bench.is_checked = False

@@ -285,7 +285,6 @@ def test_a_delay_does_not_count_as_latency(define) -> None:
     assert bench.core.counts.decided["order", ""].sum == 0
 
 
-@pytest.mark.slow
 @either
 def test_a_deadline_that_passes_while_the_work_waits_for_its_trial_aborts_nothing(
     define, monkeypatch

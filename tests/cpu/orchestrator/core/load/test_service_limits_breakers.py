@@ -9,7 +9,6 @@ from unit.orchestrator.core.circuit_breaker_in_coordinator_fixtures import OFFER
 from unit.orchestrator.core.failing_services import Deployment
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("answer", [Status.NO, Status.NOT_YET, Status.ERROR, Status.WORKING])
 def test_errors_about_one_transaction_do_not_open_the_breaker(answer: Status) -> None:
     world = down(answer, seconds=40)

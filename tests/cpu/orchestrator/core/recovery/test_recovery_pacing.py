@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raytx.orchestrator.core.recovery.recovery import ACTIVE_MAX, ACTIVE_MS, CHUNK_MAX, INTERVAL_MS
 from raytx.wire.records import Decision
 from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SERVICES, RecoveryBench, stored
 
 
-@pytest.mark.slow
 def test_a_hundred_thousand_open_transactions_are_resumed_in_chunks_and_all_end(occurred) -> None:
     world = RecoveryBench()
     commit = Decision.COMMIT

@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from raytx.values.codec import encode_plain
 from unit.actors.runtime.tagged_models import Tagged
 
@@ -27,7 +25,6 @@ print([encode_plain(one).hex() for one in sent])
 """
 
 
-@pytest.mark.slow
 def test_a_set_is_stored_identically_by_every_process():
     """Otherwise a resubmit, or a prepare after a restart, would look like a different request."""
     told = {

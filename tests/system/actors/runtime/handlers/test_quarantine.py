@@ -102,7 +102,6 @@ def test_only_the_step_that_crashed_the_round_is_refused(lives, operation, kind,
     )
 
 
-@pytest.mark.slow
 def test_a_handler_that_hangs_is_refused(lives):
     assert lives.one(message(P, 1, at="commit", how="hang"), message(P, 2)) == ["YES"] * 2
     for _ in range(CRASHES_MAX):

@@ -100,7 +100,6 @@ def kinds_of(error):
     return {kind_of(one) for one in (error, wrapped, group, translated)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "answer", "kind"),
     [
@@ -120,7 +119,6 @@ def test_an_answer_is_recognised(server, call, answer, kind):
     assert kinds_of(error_of(call, server.server_port)) == {kind}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("call", [call_stripe, call_aws])
 def test_a_refused_connection_is_an_outage(call):
     with socket.socket() as closed:
@@ -128,7 +126,6 @@ def test_a_refused_connection_is_an_outage(call):
         assert kinds_of(error_of(call, closed.getsockname()[1])) == {"outage"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "kind"),
     [("UNAVAILABLE", "outage"), ("DEADLINE_EXCEEDED", "outage"), ("INVALID_ARGUMENT", "bug")],
@@ -139,7 +136,6 @@ def test_a_grpc_status_is_recognised(code, kind):
     assert kinds_of(error) == {kind}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "is_outage"),
     [
