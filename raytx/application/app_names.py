@@ -3,7 +3,7 @@
 import inspect
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from types import ModuleType
 from typing import Any
@@ -37,7 +37,9 @@ def importing_module() -> str:
 
 def path_of(app: Any) -> str:
     """Return the app's import path in the module that creates it. That is enough to read data."""
-    candidates = _variables_with(app)
+    creator = sys.modules.get(app._raytx_module)  # noqa: SLF001 - `app.py` imports this module
+    # A function may have created the app for another module.
+    candidates = _variables_with([app], [creator]) or _variables_with([app], sys.modules.values())
     if not candidates:
         raise config_error(
             "app: this App has no import path, which actors on Ray and other programs need: assign "
@@ -50,17 +52,11 @@ def path_of(app: Any) -> str:
     ]
     packages = {name.partition(".")[0] for name in parts}
 
-    def likelihood(index: int) -> tuple[bool, bool, bool, int]:
+    def likelihood(index: int) -> tuple[bool, bool, int]:
         name = candidates[index][0].__name__
-        # The other criteria matter if a function has created the app for another module.
-        return (
-            name == app._raytx_module,  # noqa: SLF001 - `app.py` imports this module
-            name not in SCRIPT_NAMES,
-            name.partition(".")[0] in packages,
-            index,
-        )
+        return name not in SCRIPT_NAMES, name.partition(".")[0] in packages, index
 
-    module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
+    module, attribute, _ = candidates[max(range(len(candidates)), key=likelihood)]
     return f"{importable(module)}:{attribute}"
 
 
@@ -69,18 +65,26 @@ def holders_of(app: Any) -> list[str]:
 
     A module with the app is named by the app's import path in that module.
     """
-    services = set(map(id, app.services))
     paths = dict[str, str]()
-    for module, name, value in module_variables():
+    for module, name, value in _variables_with([app, *app.services], sys.modules.values()):
         if value is app:
             paths[module.__name__] = f"{module.__name__}:{name}"
-        elif id(value) in services:
+        else:
             paths.setdefault(module.__name__, module.__name__)
     return [path for module, path in sorted(paths.items()) if module not in SCRIPT_NAMES]
 
 
-def _variables_with(app: Any) -> list[tuple[ModuleType, str]]:
-    return [(module, name) for module, name, value in module_variables() if value is app]
+def _variables_with(
+    objects: list[Any], modules: Iterable[Any]
+) -> list[tuple[ModuleType, str, Any]]:
+    wanted = set(map(id, objects))
+    found = []
+    for module in list(modules):
+        variables = getattr(module, "__dict__", {}).copy()
+        # A program has thousands of modules, and this test rejects them without a loop in Python.
+        if not wanted.isdisjoint(map(id, variables.values())):
+            found += [(module, name, one) for name, one in variables.items() if id(one) in wanted]
+    return found
 
 
 def module_variables() -> Iterator[tuple[ModuleType, str, Any]]:

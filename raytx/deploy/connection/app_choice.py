@@ -57,9 +57,9 @@ def path_to_record(app: App, path: str, last: DeploymentRecord | None) -> str:
 
 def refuse_unclear_decimals(app: App, path: str) -> None:
     """Raise E_CONFIG if another module with the app may have set the rounding for its steps."""
-    others = [one for one in holders_of(app) if ":" in one and one != path]
-    in_program = settings_of(decimals_of(app).live)
-    if path and others and in_program != settings_of(decimal_context_of(app, path)):
+    if not path or settings_of(decimals_of(app).live) == settings_of(decimal_context_of(app, path)):
+        return
+    if others := [one for one in holders_of(app) if ":" in one and one != path]:
         raise config_error(
             f"app: this program has another `decimal` context than {path} sets, and the steps get "
             f"the context of one module: {_advice([path, *others])}",
