@@ -32,23 +32,17 @@ from msgspec.structs import asdict
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from msgspec.msgpack import encode
 
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore, DatabaseEffects
 from raytx.actors.runtime.databases.protocol.jobs import Job, Purge
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.core.flows import driver
 from raytx.testing.simulation import simulator
-from raytx.wire.records import Decided
 from simulation.hunt import run_case
 from simulation.witnesses import KNOWN
 
 # Error messages name lines of the app's code, which move when a test's imports change.
 _SOURCE_LINE = re.compile(r"[\w./<>-]+, line \d+")
-# The digests leave out the fields that only restate a message, so that they can be compared with
-# those of release 0.8.0.
-_RESTATED = re.compile(r", (reason_code|failed_step|confirmation)=(None|'[^']*'|<Reason[^>]*>)")
 
 commands = typer.Typer(help=__doc__, rich_markup_mode=None, pretty_exceptions_enable=False)
 
@@ -70,8 +64,6 @@ class Fingerprint:
     def add(self, line: str) -> None:
         if ", line " in line:
             line = _SOURCE_LINE.sub("SOURCE", line)
-        if "reason_code=" in line:
-            line = _RESTATED.sub("", line)
         self.calls += 1
         self._hash.update(line.encode(errors="backslashreplace"))
         if self._keeps_lines:
@@ -83,7 +75,6 @@ class Fingerprint:
             for name, method in list(vars(Coordinator).items()):
                 if callable(method) and not name.startswith("_") and name != "check":
                     stack.enter_context(patch.object(Coordinator, name, self._observed(method)))
-            stack.enter_context(patch.object(driver, "encode", _encode_without_reason))
             stack.enter_context(patch.object(DatabaseCore, "take_effects", self._taking_effects()))
             stack.enter_context(
                 patch.object(simulator, "_opened", self._paused()(simulator._opened))
@@ -187,12 +178,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     return result
 
 
-def _encode_without_reason(commit: Decided) -> bytes:
-    """Encode the decision in a seal's request with only the fields of release 0.8.0."""
-    fields = (value for name, value in asdict(commit).items() if name != "reason_code")
-    return encode(("decided", *fields))
-
-
 def _stable(effects: Effects) -> dict[str, Any]:
     """Return the effects without the order of sets, and without paths in tracebacks."""
     fields = asdict(effects) | {
@@ -200,8 +185,6 @@ def _stable(effects: Effects) -> dict[str, Any]:
         "urgent": sorted(effects.urgent),
         "fenced": sorted(effects.fenced),
         "log_events": [event._replace(traceback="") for event in effects.log_events],
-        # These only restate the records, for the log's lines.
-        "endings": [],
     }
     return {name: value for name, value in fields.items() if value}
 
