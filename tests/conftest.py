@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 import typer.main
 
+from actor_errors import WATCH, actors_watched  # noqa: F401 - a fixture
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
 from integration.console_browser import browser_installed  # noqa: F401 - a fixture
 from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
@@ -52,6 +53,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     # A script's background job ignores SIGINT, and so would the commands that tests interrupt.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    config.pluginmanager.register(WATCH)
     path = config.getoption("--marks")
     # Only the main process writes marks, because workers send their reports to it.
     if path and not hasattr(config, "workerinput"):

@@ -44,6 +44,11 @@ def is_in_gate(item: pytest.Item) -> bool:
     return not needs_of(item).difference(*allowed)
 
 
+def has_other_processes(item: pytest.Item) -> bool:
+    """Whether the running test has started a process, or may use those of a shared Ray head."""
+    return bool(_started_programs) or "ray" in needs_of(item)
+
+
 def pytest_itemcollected(item: pytest.Function) -> None:
     for need in _needs_behind(item.fixturenames, NEED_OF_FIXTURE):
         item.add_marker(f"{_PREFIX}{need}")
