@@ -6,8 +6,9 @@ import os
 import sys
 import sysconfig
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache, lru_cache
 from importlib.util import resolve_name
 from pathlib import Path
 from urllib.parse import quote, unquote_to_bytes
@@ -111,11 +112,14 @@ def source_file_of(file: str) -> str:
 
 
 def is_installed(path: Path) -> bool:
-    installed = {Path(found).resolve() for found in sysconfig.get_paths().values()}
     path = path.resolve()
-    return bool(installed.intersection([path, *path.parents])) or not _INSTALLED.isdisjoint(
-        path.parts
-    )
+    is_of_python = not _folders_of_python().isdisjoint([path, *path.parents])
+    return is_of_python or not _INSTALLED.isdisjoint(path.parts)
+
+
+@cache
+def _folders_of_python() -> frozenset[Path]:
+    return frozenset(Path(found).resolve() for found in sysconfig.get_paths().values())
 
 
 def import_error_message(path: str, error: Exception, form: str) -> str:
@@ -143,14 +147,26 @@ def _module_of(file: str) -> str:
 
 def names_imported_by(
     file: Path, package: str = "", *, with_strings: bool = False
-) -> Iterator[str]:
-    """Yield the names in a file that may be modules. Relative imports need the file's `package`."""
-    with suppress(SyntaxError, ValueError, OSError, ImportError):
-        for node in ast.walk(ast.parse(file.read_bytes())):
+) -> Sequence[str]:
+    """List the names in a file that may be modules. Relative imports need the file's `package`."""
+    with suppress(OSError):
+        return _remembered_names(file.read_bytes(), package, with_strings=with_strings)
+    return ()
+
+
+# A test suite starts the same app many times.
+@lru_cache(maxsize=1_024)
+def _remembered_names(source: bytes, package: str, *, with_strings: bool) -> tuple[str, ...]:
+    return tuple(_names_in(source, package, with_strings=with_strings))
+
+
+def _names_in(source: bytes, package: str, *, with_strings: bool) -> Iterator[str]:
+    with suppress(SyntaxError, ValueError, ImportError):
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Import):
                 yield from (alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom) and (package or not node.level):
-                source = resolve_name("." * node.level + (node.module or ""), package)
-                yield from (f"{source}.{alias.name}" for alias in node.names)
+                module = resolve_name("." * node.level + (node.module or ""), package)
+                yield from (f"{module}.{alias.name}" for alias in node.names)
             elif with_strings and isinstance(node, ast.Constant) and isinstance(node.value, str):
                 yield node.value

@@ -39,7 +39,7 @@ def path_of(app: Any) -> str:
     """Return the app's import path in the module that creates it. That is enough to read data."""
     creator = sys.modules.get(app._raytx_module)  # noqa: SLF001 - `app.py` imports this module
     # A function may have created the app for another module.
-    candidates = _variables_with([app], [creator]) or _variables_with([app], sys.modules.values())
+    candidates = variables_with([app], [creator]) or variables_with([app], sys.modules.values())
     if not candidates:
         raise config_error(
             "app: this App has no import path, which actors on Ray and other programs need: assign "
@@ -66,7 +66,7 @@ def holders_of(app: Any) -> list[str]:
     A module with the app is named by the app's import path in that module.
     """
     paths = dict[str, str]()
-    for module, name, value in _variables_with([app, *app.services], sys.modules.values()):
+    for module, name, value in variables_with([app, *app.services], sys.modules.values()):
         if value is app:
             paths[module.__name__] = f"{module.__name__}:{name}"
         else:
@@ -74,9 +74,8 @@ def holders_of(app: Any) -> list[str]:
     return [path for module, path in sorted(paths.items()) if module not in SCRIPT_NAMES]
 
 
-def _variables_with(
-    objects: list[Any], modules: Iterable[Any]
-) -> list[tuple[ModuleType, str, Any]]:
+def variables_with(objects: list[Any], modules: Iterable[Any]) -> list[tuple[ModuleType, str, Any]]:
+    """Find each variable that holds one of the objects, as its module, name and value."""
     wanted = set(map(id, objects))
     found = []
     for module in list(modules):

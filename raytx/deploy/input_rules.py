@@ -20,10 +20,11 @@ from raytx.storage.place import DeploymentRecord, InputRules
 
 def input_rules_of(app: App, app_path: str) -> InputRules:
     decimals = settings_of(decimal_context_of(app, app_path))
-    texts = sorted(_text_of(*default) for flow in app.flows for default in _defaults_of(flow))
-    defaults = _digest(repr(texts)) if texts else ""
+    defaults = _defaults_by_flow(app)
+    texts = sorted(_text_of(path, default) for _, path, default in defaults)
+    digest = _digest(repr(texts)) if texts else ""
     allowed = sorted(map(str, rules_of(app).allowed))
-    return InputRules(decimals, defaults, _digests_by_field(app), allowed, shards_validate=True)
+    return InputRules(decimals, digest, _digests_by_field(defaults), allowed, shards_validate=True)
 
 
 def adopt_decimals(record: DeploymentRecord, app: App, app_path: str) -> None:
@@ -36,18 +37,21 @@ def adopt_decimals(record: DeploymentRecord, app: App, app_path: str) -> None:
 def fields_with_other_defaults(record: DeploymentRecord, app: App) -> list[str]:
     """A field that only one side has does not count, because a deploy may have added it."""
     deployed = record.input_rules.by_field if record.input_rules else {}
-    own = _digests_by_field(app)
+    own = _digests_by_field(_defaults_by_flow(app))
     return sorted(field for field in own.keys() & deployed.keys() if own[field] != deployed[field])
 
 
-def _digests_by_field(app: App) -> dict[str, str]:
+def _digests_by_field(defaults: list[tuple[Definition, str, object]]) -> dict[str, str]:
     return {
         f"{path.replace('.properties', '').replace('.$defs', '')} (version {flow.version})": (
             _digest(_text_of(path, default))
         )
-        for flow in app.flows
-        for path, default in _defaults_of(flow)
+        for flow, path, default in defaults
     }
+
+
+def _defaults_by_flow(app: App) -> list[tuple[Definition, str, object]]:
+    return [(flow, path, default) for flow in app.flows for path, default in _defaults_of(flow)]
 
 
 def _defaults_of(flow: Definition) -> list[tuple[str, object]]:
