@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 import typer.main
+from loguru._better_exceptions import ExceptionFormatter
 
 from actor_errors import WATCH, actors_watched  # noqa: F401 - a fixture
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
@@ -93,6 +94,15 @@ def commands_built_once() -> Generator[None]:
     """Build the commands once; `CliRunner` would spend most of each call rebuilding them."""
     with pytest.MonkeyPatch.context() as changed:
         changed.setattr("typer.testing._get_command", cache(typer.main.get_command), raising=False)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def library_folders_found_once() -> Generator[None]:
+    """For each new sink, loguru spends 25 ms on finding the folders of Python's libraries."""
+    found_once = staticmethod(cache(ExceptionFormatter._get_lib_dirs))
+    with pytest.MonkeyPatch.context() as changed:
+        changed.setattr(ExceptionFormatter, "_get_lib_dirs", found_once)
         yield
 
 

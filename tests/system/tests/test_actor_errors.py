@@ -5,11 +5,13 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from typer.testing import CliRunner
 
 from actor_errors import WATCH, is_mistake, logged_mistakes
 from child_processes import ChildProcess
 from polling import WAIT_S, until
-from raytx import Operator, RaytxError, connect
+from raytx import RaytxError, connect
+from raytx.cli.main import cli
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.shard.actor import Shard
 
@@ -50,7 +52,7 @@ def test_a_call_that_raises_interrupts_the_test(tmp_path, monkeypatch):
     with connect(tmp_path, app=SHOP, in_process=True), monkeypatch.context() as changed:
         changed.setattr(Shard, "status", status)
         with interrupted():
-            Operator(tmp_path).status()
+            CliRunner().invoke(cli, ["status", "--data", str(tmp_path)])
             until(lambda: False)
 
 
