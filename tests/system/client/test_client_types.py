@@ -99,7 +99,7 @@ def test_mypy_finds_exactly_the_wrong_lines(
     monkeypatch.chdir(ROOT)
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
-    report, _, _ = api.run(["--strict", "--follow-imports=silent", str(program)])
+    report, _, _ = api.run(["--config-file=tests/mypy_for_apps.ini", str(program)])
     found = {int(line) for line in re.findall(r"program\.py:(\d+): error", report)}
     lines = enumerate(PROGRAM.splitlines(), start=1)
     assert found == {number for number, line in lines if line.endswith("# wrong")}, report

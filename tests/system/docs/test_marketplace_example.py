@@ -128,6 +128,6 @@ def test_mypy_accepts_the_example_and_finds_each_mistake(tmp_path, monkeypatch):
         for name, (old, new, code) in MISTAKES.items()
     }
     files = [FOLDER / "marketplace.py", *tmp_path.glob("*.py")]
-    report, _, _ = api.run(["--strict", "--follow-imports=silent", *map(str, files)])
+    report, _, _ = api.run(["--config-file=tests/mypy_for_apps.ini", *map(str, files)])
     found = re.findall(r"(\w+)\.py:(\d+): error: .*\[([\w-]+)\]$", report, re.MULTILINE)
     assert set(found) == expected, report
