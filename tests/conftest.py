@@ -23,6 +23,7 @@ from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_wo
 from integration.console_browser import browser_installed  # noqa: F401 - a fixture
 from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
 from needs import programs_noted, pytest_itemcollected, pytest_runtest_call, pytest_runtest_logstart  # noqa: F401 - a fixture and hooks
+from overrides import pytest_make_collect_report  # noqa: F401 - a hook
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
 from raytx.cli.output import Typed
 from raytx.client import copies

@@ -14,6 +14,7 @@ from collections import Counter, defaultdict
 from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
+from typing import override
 
 import httpx2
 import psutil
@@ -171,6 +172,7 @@ class WebShop(RolloutShop):
             if version != __version__:
                 till.deploy(__version__)
 
+    @override
     def buy(self):
         time.sleep(PAUSE_S)
         number = next(self._numbers)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import timedelta
+from typing import override
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -59,6 +60,7 @@ class DepositsRig(WebBanksRig):
         self.undo = give_back
 
     @property
+    @override
     def app(self) -> App:
         banks = [self.east, self.west]
         do = Flow(name="deposit", input=Deposit, run=self.do, services=banks)

@@ -3,6 +3,7 @@
 import re
 from datetime import timedelta
 from functools import partial
+from typing import override
 from unittest.mock import patch
 
 import pytest
@@ -91,6 +92,7 @@ class ScriptedBench(FlowBench):
     def keys(self) -> set[str]:
         return {step for step in self.steps(Kind.PREPARE) if step.startswith("take")}
 
+    @override
     def _serve(self, command):
         if command.kind is Kind.PREPARE and command.step == "add":
             self.runs += 1
@@ -202,6 +204,7 @@ def keys_in_crashes(bench: ScriptedBench) -> int:
 class UnshippedBench(ScriptedBench):
     """The last step never ends, so each crash causes a rerun."""
 
+    @override
     def _serve(self, command):
         if command.kind is Kind.PREPARE and command.step.startswith("ship"):
             return _reply(command, Status.WORKING)
@@ -225,6 +228,7 @@ def keys_with_frees_rows() -> int:
 class LedgerBench(ScriptedBench):
     """Like a real service, it refuses a step that it has seen with another request."""
 
+    @override
     def _serve(self, command):
         prepares = [one for one in self.sent if (one.kind, one.step) == (Kind.PREPARE, "take")]
         if command in prepares and command.request != prepares[0].request:
@@ -269,6 +273,7 @@ def keys_in_deadlocks() -> int:
 
 def keys_in_serialization_failures() -> int:
     class StaleBench(ScriptedBench):
+        @override
         def _serve(self, command):
             if command.kind is Kind.PREPARE and command.step == "update":
                 return _reply(command, Status.DOUBTED, message="conflict", is_stale=True)

@@ -6,6 +6,7 @@ import gc
 import time
 from datetime import date
 from decimal import Decimal
+from typing import override
 from uuid import UUID
 
 import msgspec
@@ -350,6 +351,7 @@ def test_an_aborted_opening_is_an_error():
 class Forgetful(Store):
     """A broken store that never finds a row again."""
 
+    @override
     def load(self, keys):
         return {
             key: row
@@ -359,6 +361,7 @@ class Forgetful(Store):
 
 
 class ForgetsTombstones(Store):
+    @override
     def load(self, keys):
         return {key: row for key, row in super().load(keys).items() if row.request}
 
@@ -380,6 +383,7 @@ def put(service, key, value):
 
 
 class KeepsRefused(LocalService):
+    @override
     def run_round(self, wall_ms, now_ms):
         mails = super().run_round(wall_ms, now_ms)
         if any(row.code == "SHORT" for row in rows_of(self)):
@@ -388,6 +392,7 @@ class KeepsRefused(LocalService):
 
 
 class AppliesLateAnswers(LocalService):
+    @override
     def answer(self, key):
         # A rollback has joined the waiting call.
         if len(self._calls.waiting(key)) > 1:
@@ -396,12 +401,14 @@ class AppliesLateAnswers(LocalService):
 
 
 class AnswersRepeatsOtherwise(LocalService):
+    @override
     def run_round(self, wall_ms, now_ms):
         self._committed = {
             (row.transaction, row.step) for row in rows_of(self) if row.state is RowState.COMMITTED
         }
         return super().run_round(wall_ms, now_ms)
 
+    @override
     def _mail(self, outcomes, now_ms):
         return super()._mail([self._changed(outcome) for outcome in outcomes], now_ms)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import closing, redirect_stderr
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import pytest
 from loguru import logger
@@ -37,6 +37,7 @@ SITE = "http://127.0.0.1:8300"
 class Logging(Shop):
     """A shop that writes the shard's events to the event log, and lets time pass."""
 
+    @override
     def run(self, effects: Effects, lost: str = "") -> None:
         for notice in effects.log_events:
             log_event(
@@ -51,9 +52,11 @@ class Logging(Shop):
             )
         super().run(effects, lost)
 
+    @override
     def _append(self, effects: Effects) -> Effects:
         return self._noted(super()._append(effects))
 
+    @override
     def _call(self, service: str, commands: list[Any]) -> Effects:
         return self._noted(super()._call(service, commands))
 

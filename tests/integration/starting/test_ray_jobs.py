@@ -5,6 +5,7 @@ import sys
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from typing import override
 
 import pytest
 
@@ -53,6 +54,7 @@ class JobCluster(MachineCluster):
         self.environment["RAY_USAGE_STATS_REPORT_URL"] = report_url
         self.environment["PATH"] = f"{Path(sys.executable).parent}:{self.environment['PATH']}"
 
+    @override
     def boot(self, ip):
         machine = self.machines[ip] = SimulatedMachine(ip, self._directory)
         options = f"--address {self.address} --num-cpus 1"

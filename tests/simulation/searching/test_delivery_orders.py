@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import product
+from typing import override
 
 import pytest
 from pydantic import BaseModel
@@ -72,6 +73,7 @@ class HeldNetwork(SimulatedCluster):
 
     in_flight: list[NetworkMessage] | None = None
 
+    @override
     def _transmit(self, message: NetworkMessage) -> None:
         # Empty calls and replies carry no data, so their order cannot matter.
         if self.in_flight is None or message.method in ("poll", "nothing"):

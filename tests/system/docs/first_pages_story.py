@@ -10,6 +10,7 @@ import re
 import subprocess
 import tempfile
 from pathlib import Path
+from typing import override
 
 import pytest
 
@@ -28,17 +29,20 @@ class NewUser(Reader):
         self.clone = shell.folder
         self.ports = {}
 
+    @override
     def read(self, page):
         if "In your clone of raytx" in page:
             self.shell.folder = self.clone
         super().read(page)
         self.stop()
 
+    @override
     def follow(self, language, block):
         # These blocks show files, or need containers.
         if language not in ("sh", "toml", "yaml"):
             super().follow(language, block)
 
+    @override
     def type(self, command, shown):
         if command.startswith("sudo apt"):
             return

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from typing import override
 
 import msgspec
 import pytest
@@ -102,6 +103,7 @@ class Client(FakeClient):
         super().__init__(directory)
         self.outcomes = {}
 
+    @override
     def lookup(self, *, transaction):
         self.answer = self.outcomes.get(
             transaction, Outcome(transaction, "", OutcomeKind.COMMITTED)

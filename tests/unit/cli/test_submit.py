@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, override
 
 import pytest
 
@@ -72,6 +72,7 @@ class _Waited(Handle):
         super().__init__(key, 1, lambda one: one)
         self._answer = answer
 
+    @override
     def outcome(self, timeout_s: float | None = None) -> Outcome:
         while not self.done():
             self._answer()

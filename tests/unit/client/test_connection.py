@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
+from typing import override
 
 import msgspec
 import pytest
@@ -163,6 +164,7 @@ def test_an_abandoned_submit_is_not_sent_again(talk) -> None:
 
 def test_an_unreadable_answer_leaves_no_caller_waiting(talk) -> None:
     class Newer(Shard):
+        @override
         async def call(self, payload: bytes) -> bytes:
             return b"\xc1"
 
@@ -182,6 +184,7 @@ class SmallShard(Shard):
         self.room = room
         self.refused = 0
 
+    @override
     async def call(self, payload: bytes) -> bytes:
         bundle = msgspec.msgpack.decode(payload, type=ClientBundle)
         taken = bundle.submits[: self.room]

@@ -1,5 +1,7 @@
 """Each branch of a `gather` has its own time limit, but a loop of gathers does not escape it."""
 
+from typing import override
+
 import pytest
 
 from raytx.app_code.time_limit import TimeLimit
@@ -10,6 +12,7 @@ from raytx.definitions.tx import Tx
 class Stopwatch(TimeLimit):
     used = 0
 
+    @override
     def renew(self) -> None:
         self.used = 0
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from raytx.errors import IndefiniteError
 from raytx.rpc import bundling
@@ -47,22 +47,28 @@ class OpChannel(Channel[Op, Op]):
         self._delivered = delivered
         self._lost = lost
 
+    @override
     def encode(self, operations: list[Op]) -> bytes:
         return repr([tuple(one) for one in operations]).encode()
 
+    @override
     def decode(self, answer: bytes) -> tuple[str, list[Op], int]:
         conversation, results, sent = eval(answer.decode())
         return conversation, [Op(*pair) for pair in results], sent
 
+    @override
     def deliver(self, results: list[Op]) -> None:
         self._delivered.extend(results)
 
+    @override
     def settles(self, result: Op, operation: Op) -> bool:
         return result.attempt >= operation.attempt
 
+    @override
     def size(self, _operation: Op) -> int:
         return 0
 
+    @override
     def lost(self, error: IndefiniteError) -> None:
         self._lost.append(error)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import override
 
 from raytx.errors import IndefiniteError
 from raytx.rpc import bundling
@@ -21,17 +22,22 @@ class Scripted(bundling.Channel):
         self.calls.put_nowait((payload, answer))
         return await answer
 
+    @override
     def encode(self, operations):
         return "".join(operations)
 
+    @override
     def decode(self, answer):
         return answer, [], 0
 
+    @override
     def deliver(self, results): ...
 
+    @override
     def settles(self, result, operation):
         return True
 
+    @override
     def size(self, operation):
         return 1
 

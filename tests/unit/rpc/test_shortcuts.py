@@ -2,7 +2,7 @@
 
 import asyncio
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from raytx.errors import IndefiniteError
 from raytx.rpc.bundling import DEFER_S, BundlingServer, Channel
@@ -22,21 +22,27 @@ class JobChannel(Channel):
     def __init__(self):
         self.delivered = []
 
+    @override
     def encode(self, operations):
         return operations
 
+    @override
     def decode(self, answer):
         return *answer, 0
 
+    @override
     def deliver(self, results):
         self.delivered.append([result.key for result in results])
 
+    @override
     def settles(self, _result, _operation):
         return True
 
+    @override
     def size(self, _operation):
         return 0
 
+    @override
     def finishes(self, operation):
         return operation.key.startswith("finish")
 

@@ -11,6 +11,7 @@ import gc
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import override
 
 import msgspec
 
@@ -154,12 +155,15 @@ async def test_an_exchange_leaves_no_reference_cycle() -> None:
         encode = msgspec.msgpack.encode
         deliver = received.extend
 
+        @override
         def decode(self, answer: bytes) -> tuple[str, list[int], int]:
             return "", msgspec.msgpack.decode(answer), 0
 
+        @override
         def settles(self, _result: int, _operation: int) -> bool:
             return True
 
+        @override
         def size(self, _operation: int) -> int:
             return 0
 

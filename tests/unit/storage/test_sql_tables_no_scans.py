@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, override
 
 import pytest
 
@@ -42,6 +42,7 @@ class Watched(RealFiles):
     def __init__(self) -> None:
         self.statements: set[str] = set()
 
+    @override
     def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:
         connection = super().connect(path, mode)
         connection.set_trace_callback(self.statements.add)

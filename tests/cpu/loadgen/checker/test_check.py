@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from typing import override
 
 import msgspec
 
@@ -40,6 +41,7 @@ class EarlierOrders(MemoryLog):
             for record in (begun, Decided(transaction, Decision.COMMIT, 0), Ended(transaction, 0)):
                 self.encoded.append(msgspec.msgpack.encode(record))
 
+    @override
     def records(self):
         for sequence, encoded in enumerate(self.encoded, 1):
             yield StoredRecord(

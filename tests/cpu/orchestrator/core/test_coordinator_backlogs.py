@@ -1,6 +1,7 @@
 """A backlog stays in the log, costs little, and leaves room for other work."""
 
 from datetime import timedelta
+from typing import override
 from unittest.mock import patch
 
 import pytest
@@ -46,6 +47,7 @@ class Backlog(FlowBench):
     def calls(self, key: str) -> list:
         return [command for command in self.sent if command.transaction == self.id(key)]
 
+    @override
     def _serve(self, command):
         if self.trouble and command.kind in (Kind.PREPARE, Kind.PERFORM):
             return _reply(command, **self.trouble)

@@ -6,6 +6,7 @@ import queue
 import threading
 import time
 from collections import Counter
+from typing import override
 
 import pytest
 
@@ -44,6 +45,7 @@ class ThreadClient(ImmediateClient):
             self.in_flight -= 1
             super().settle(handle)
 
+    @override
     def settle(self, handle):
         self.in_flight += 1
         self.most_in_flight = max(self.most_in_flight, self.in_flight)
@@ -102,6 +104,7 @@ def test_refusals_cause_at_most_two_progress_reports_per_second():
     """Each refusal wakes the retry thread, but its reports and samples follow the clock."""
 
     class Refusing(ThreadClient):
+        @override
         def answer(self, key):
             return OverloadedError("full", 1) if time.monotonic() < until_s else COMMITTED
 
@@ -138,6 +141,7 @@ def test_the_retry_delay_of_an_overloaded_deployment_is_honoured():
 
 def test_an_invalid_input_counts_as_rejected_and_not_as_aborted():
     class Refusing(ImmediateClient):
+        @override
         def submit(self, saga, data, *, key):
             raise DefiniteError("E_INVALID_INPUT", "no")
 
@@ -211,6 +215,7 @@ def test_watchers_see_every_outcome_with_its_times():
 
 def test_a_bug_in_the_client_ends_the_run_with_its_error():
     class Broken(ImmediateClient):
+        @override
         def submit(self, saga, data, *, key):
             raise ZeroDivisionError
 
@@ -227,6 +232,7 @@ def test_a_feed_that_raises_ends_the_run_with_its_error():
 
 def test_a_feed_that_fails_while_answers_arrive_ends_the_run_with_its_error():
     class Failing(OrderFeed):
+        @override
         def take(self):
             if len(self.outcomes) == 5:
                 raise ZeroDivisionError

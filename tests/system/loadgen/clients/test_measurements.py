@@ -7,6 +7,7 @@ import threading
 import time
 from array import array
 from types import SimpleNamespace
+from typing import override
 
 import pytest
 
@@ -151,6 +152,7 @@ def test_other_transactions_do_not_count_as_orders():
 
 def test_a_closed_loop_ends_in_time_and_measures_after_its_warm_up(clock):
     class Client(ImmediateClient):
+        @override
         def settle(self, handle):
             clock.now_ns += 20 * 10**6
             super().settle(handle)

@@ -8,7 +8,7 @@ import sqlite3
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 import pytest
 
@@ -62,6 +62,7 @@ class FailingLock(RealFiles):
     def __init__(self, error: int) -> None:
         self._error = error
 
+    @override
     def lock(self, path: Path) -> Lock:
         raise OSError(self._error, os.strerror(self._error), str(path))
 
@@ -155,10 +156,12 @@ class Lacking(RealFiles):
         self.error.sqlite_errorcode = code
         self.where = where
 
+    @override
     def connect(self, path: Path, mode: str) -> sqlite3.Connection:
         connection = super().connect(path, mode)
         return Stumbling(connection, self.error) if self.where == "pragma" else connection
 
+    @override
     def size(self, path: Path) -> int:
         if self.where == "size" and path.suffix == ".sqlite":
             raise self.error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from contextlib import closing
+from typing import override
 
 import pytest
 from msgspec.structs import replace
@@ -36,6 +37,7 @@ class WatchedShop(Shop):
         self._views = {service: View(service) for service in SERVICES}
         super().__init__(path)
 
+    @override
     def _call(self, service, commands):
         effects = super()._call(service, commands)
         for name, view in self._views.items():

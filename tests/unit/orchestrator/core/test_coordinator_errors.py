@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 import pytest
 
 from raytx.definitions.definition import check_key, encode_plain, newest
@@ -433,6 +435,7 @@ def test_any_exception_in_a_validator_counts_as_invalid_input() -> None:
             super().__init__(**data)
 
         @classmethod
+        @override
         def model_validate(cls, *_: object, **__: object) -> Input:  # type: ignore[override]
             raise ZeroDivisionError
 

@@ -5,6 +5,7 @@ A change to the protocol changes these files. Renew them with `RAYTX_REWRITE=1`,
 
 import os
 from pathlib import Path
+from typing import override
 
 import msgspec
 import pytest
@@ -69,6 +70,7 @@ class Recorder(FlowBench):
         self.answers_seal = True
         self.restart()
 
+    @override
     def _observe(self, effects):
         for service, commands in effects.commands.items():
             for command in commands:
@@ -77,9 +79,11 @@ class Recorder(FlowBench):
         for _, outcome in effects.outcomes:
             self._write("shard", "caller", f"{outcome.status.name} {outcome.code}")
 
+    @override
     def _is_silent(self, command):
         return command.has_decision and not self.answers_seal
 
+    @override
     def _serve(self, command):
         remark = ""
         if command.step_kind is StepKind.FENCE_OFF:
@@ -95,6 +99,7 @@ class Recorder(FlowBench):
         self._write(self._service_of[command.step], "shard", text)
         return reply
 
+    @override
     def _append(self):
         self._write("shard", "log", ", ".join(map(_record_text, self._queue)))
         self._write("log", "shard", "stored")

@@ -6,7 +6,7 @@ import errno
 import os
 import sqlite3
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, override
 
 import msgspec
 import pytest
@@ -55,22 +55,27 @@ class Odd(RealFiles):
             raise found
         return found
 
+    @override
     def connect(self, path: Path, mode: Literal["rw", "ro"]) -> sqlite3.Connection:
         self.modes.append(mode)
         self._answer(f"connect_{mode}", path)
         return super().connect(path, mode)
 
+    @override
     def open(self, path: Path, *, create: bool = False) -> DataFile:
         self._answer("open", path)
         return super().open(path, create=create)
 
+    @override
     def lock(self, path: Path) -> Any:
         self._answer("lock", path)
         return super().lock(path)
 
+    @override
     def size(self, path: Path) -> int:
         return self._answer("size", path) or super().size(path)
 
+    @override
     def identity(self, path: Path) -> int:
         self._answer("identity", path)
         return super().identity(path)
@@ -153,6 +158,7 @@ def test_an_error_other_than_a_full_disk_prevents_reserving_space(tmp_path: Path
     class Disk(RealFiles):
         number = errno.EIO
 
+        @override
         def open(self, path: Path, *, create: bool = False) -> Any:
             assert create
             return File(self.number)

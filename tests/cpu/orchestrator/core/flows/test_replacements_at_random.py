@@ -3,6 +3,7 @@
 import random
 from contextlib import suppress
 from datetime import timedelta
+from typing import override
 
 import pytest
 
@@ -81,6 +82,7 @@ class FickleBench(FlowBench):
         self.numbers = {}
         super().__init__(flow, quarantine_after=CRASHES + 1)
 
+    @override
     def _serve(self, command):
         if command.kind is not Kind.PREPARE or command.step_kind in BUILT_IN:
             return super()._serve(command)

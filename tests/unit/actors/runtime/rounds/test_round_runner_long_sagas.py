@@ -1,5 +1,7 @@
 """The work of a service grows linearly with the number of steps in a saga."""
 
+from typing import override
+
 import pytest
 from pydantic import BaseModel
 
@@ -36,6 +38,7 @@ class Tally(Service):
 class CountingTables(MemoryServiceTables):
     rows_read = 0
 
+    @override
     def ledger_rows(self, transactions):
         rows = super().ledger_rows(transactions)
         self.rows_read += len(rows)

@@ -1,6 +1,7 @@
 """A database runs undos newest first, then its seal's commit, then commit handlers oldest first."""
 
 from contextlib import suppress
+from typing import override
 from unittest.mock import Mock
 
 import pytest
@@ -49,6 +50,7 @@ class FinishBench(FlowBench):
         self._answered.add(step)
         self.reply([one for one in self.sent if one.step == step][-1], status, **fields)
 
+    @override
     def _is_silent(self, command):
         return command.kind is not Kind.PREPARE
 
@@ -293,6 +295,7 @@ def test_an_undo_that_a_flow_has_passed_does_not_run_into_its_locks():
         await tx.step("south.pay", Number(), name="slow")
 
     class SlowBench(FinishBench):
+        @override
         def _is_silent(self, command):
             return command.step == "slow" or super()._is_silent(command)
 

@@ -1,6 +1,7 @@
 """One interruption never decides a transaction; only a second one on committed values does."""
 
 from datetime import timedelta
+from typing import override
 
 import pytest
 
@@ -19,6 +20,7 @@ class Interrupts(TimeLimit):
         self.seconds = seconds
         self.calls = 0
 
+    @override
     def call(self, seconds, work, *arguments):
         self.calls += 1
         try:

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from itertools import count
+from typing import override
 from unittest.mock import patch
 
 import pytest
@@ -41,6 +42,7 @@ class RerunBench(FlowBench):
         number = self.lookup()
         return self.answers[number]
 
+    @override
     def _serve(self, command):
         if command.kind is PREPARE and command.step.startswith(self.failing_prepares):
             return _reply(command, Status.ERROR, code="E_SERVICE_ERROR", message="503", calls=1)

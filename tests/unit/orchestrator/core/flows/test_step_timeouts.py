@@ -1,6 +1,7 @@
 """A step's `timeout` ends it in any outage, and keeps running through parkings and restarts."""
 
 from datetime import timedelta
+from typing import override
 
 import pytest
 
@@ -70,6 +71,7 @@ class OutageBench(FlowBench):
     def _seconds(self, at_ms):
         return round((at_ms - self._began_ms) / 1_000)
 
+    @override
     def _serve(self, command):
         if command.kind is not Kind.PREPARE:
             return super()._serve(command)

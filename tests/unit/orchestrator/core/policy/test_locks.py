@@ -1,6 +1,7 @@
 """A flow with SQL steps runs again whenever its database drops its transaction."""
 
 from datetime import timedelta
+from typing import override
 
 import pytest
 from psycopg import Connection
@@ -38,6 +39,7 @@ class DroppingBench(FlowBench):
         super().__init__(flow_of(checkout, services=[Books(), stock]))
         self.began_ms = self.now_ms
 
+    @override
     def _serve(self, command):
         if command.kind is Kind.PREPARE and command.step == "insert":
             result = encode_plain({"n": 1 + len(self.updates_ms)})
@@ -87,6 +89,7 @@ class QueueBench(FlowBench):
         inquiry = Inquiry(self.id(), "(seal wallet)", 1, execution, **fields)
         self.run(self.core.wound([inquiry], self.now_ms))
 
+    @override
     def _serve(self, command):
         if command.kind is Kind.PREPARE and command.step == "queued" and self.is_queued:
             return _reply(command, Status.WORKING, ticket=1, lock=LockWait(A_CONNECTION, "a" * 32))

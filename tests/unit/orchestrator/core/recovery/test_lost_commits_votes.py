@@ -1,5 +1,7 @@
 """After a restore, a decision that waits for a check of receipts still rests on its votes."""
 
+from typing import override
+
 from msgspec.structs import replace
 from psycopg import Connection
 
@@ -36,6 +38,7 @@ class RestoredBench(ChainBench):
         super().__init__(Flow(name="book", input=Program, run=book, services=[Seats(), Left()]))
         self.core.receipts.loss_ms = self.now_ms + 1
 
+    @override
     def _serve(self, service, commands):
         if service != "seats":
             return super()._serve(service, commands)

@@ -1,5 +1,7 @@
 """An order that the log has lost is submitted again, on real database cores."""
 
+from typing import override
+
 import pytest
 from psycopg import Connection
 
@@ -76,6 +78,7 @@ class DatabaseBench(ChainBench):
         services = [Stock(), Wallet(), Credit(), Left(), Provider()]
         super().__init__(Flow(name="it", input=Program, run=run, services=services))
 
+    @override
     def _serve(self, service, commands):
         if service not in self.databases:
             return super()._serve(service, commands)

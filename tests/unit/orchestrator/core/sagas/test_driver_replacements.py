@@ -1,6 +1,7 @@
 """A saga without a caller replaces a step whose request a rerun has changed."""
 
 from itertools import count
+from typing import override
 
 import pytest
 
@@ -39,6 +40,7 @@ class RenewalBench(FlowBench):
         number = self.lookup("renewal")
         return self.answers[number]
 
+    @override
     def _serve(self, command):
         if command.kind is not Kind.PREPARE:
             return _reply(command, Status.ACK, result=self.requests.get(command.step, b""))

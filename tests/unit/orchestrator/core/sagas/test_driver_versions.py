@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from integration import versions_app
 from raytx.actors.runtime.steps.ledger import Retention
@@ -27,6 +27,7 @@ class Gated(Shop):
 
     opened = False
 
+    @override
     def _call(self, service: str, commands: list[Command]) -> Effects:
         works = [
             Work(command, "shard-0", "open") if self.opened else Work(command, "shard-0")
