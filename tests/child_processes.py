@@ -2,6 +2,7 @@
 
 import subprocess
 from contextlib import suppress
+from typing import override
 
 STOP_S_MAX = 30
 
@@ -12,6 +13,7 @@ class ChildProcess(subprocess.Popen):
     `Popen` itself waits without limit, so a failed assertion beside a server is never reported.
     """
 
+    @override
     def __exit__(self, kind, *rest):
         if kind is not None:
             self.terminate()

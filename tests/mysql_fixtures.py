@@ -3,6 +3,7 @@
 import os
 import shutil
 from importlib.util import find_spec
+from typing import override
 
 import pytest
 
@@ -24,6 +25,7 @@ def new_mysql(tmp_path_factory):
     class CopiedServer(MysqlServer):
         """Copies the first server's files, because creating them takes several seconds."""
 
+        @override
         def _create(self):
             if template.exists():
                 shutil.copytree(template, self.directory / "data")

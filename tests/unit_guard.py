@@ -12,12 +12,13 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import pairwise
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 UNIT = Path(__file__).with_name("unit")
 # `socketpair` is allowed, because every event loop needs one.
-_FORBIDDEN = {
+_FORBIDDEN: dict[Any, tuple[str, ...]] = {
     os: ("fork", "forkpty", "posix_spawn", "posix_spawnp", "system"),
     subprocess.Popen: ("__init__",),
     BaseProcess: ("start",),

@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from loguru import logger
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
@@ -139,6 +139,7 @@ class ToFile(SpanExporter):
     def __init__(self, path: Path) -> None:
         self._path = path
 
+    @override
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
         """Append the spans to the file."""
         with self._path.open("a") as file:

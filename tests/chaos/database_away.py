@@ -18,6 +18,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 
 from polling import WAIT_S, until
 from raytx import connect
@@ -143,7 +144,7 @@ def main():
     with ExitStack() as stack:
         disk = stack.enter_context(small_disk(100)) if options.full else ""
         if disk:
-            disk.chmod(0o711)
+            Path(disk).chmod(0o711)
         server = stack.enter_context(PostgresServer(str(disk), fsync="off"))
         place = place_at(server.url)
         stack.callback(shutil.rmtree, place.path)

@@ -86,7 +86,7 @@ class Schedule:
         elif what == "full":
             self.disk.capacity = self.disk.used + self._draw.randrange(64_000)
         else:
-            self.disk.fail(what, errno.EIO, times=self._draw.choice((1, 1, 2)))  # type: ignore[arg-type]
+            self.disk.fail(what, errno.EIO, times=self._draw.choice((1, 1, 2)))
 
 
 def run_many(seconds: float, first: int) -> tuple[int, Counter[str], str]:

@@ -32,8 +32,8 @@ from raytx.client.client import Client
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import Meter
-from raytx.loadgen.clients.measurements import Tally
-from raytx.loadgen.clients.open_loop import OpenLoop, Second
+from raytx.loadgen.clients.measurements import Second, Tally
+from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Work
 from raytx.wire.statuses import read_statuses
 

@@ -76,7 +76,7 @@ def committed_orders(data):
             for one in log.iterate()
             if one.flow == place_order.name and one.state in ("committing", "committed")
         ]
-        return {one.identity: place_order.decode_input(one.input).amount_minor for one in committed}
+        return {one.identity: place_order.decode_input(one.input).amount_minor for one in committed}  # type: ignore[attr-defined]
 
 
 def wrong_payments(orders, payments):

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from raytx.admin.audit.auditor import audit
 from raytx.client.client import Client
@@ -37,6 +37,7 @@ class Plan(LoadPlan):
 
     open_max: int | None = None
 
+    @override
     def settings(self) -> Settings:
         limit = {} if self.open_max is None else {"open_transactions_max": self.open_max}
         return LoadPlan.settings(self).model_copy(update=limit)

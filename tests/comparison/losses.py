@@ -4,7 +4,7 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from tests.comparison.figures import Figures
 
@@ -33,6 +33,7 @@ class Loss(NamedTuple):
     before: float
     now: float
 
+    @override
     def __str__(self) -> str:
         return f"{self.measure}: {self.now:.4g}, but {self.before:.4g} in {self.against}"
 

@@ -44,7 +44,7 @@ def opposed_and_caught(verb: Verb, otherwise: str = "") -> Orders:
 
 def random_transfers(deadline_s: int) -> Orders:
     pairs = (random.Random(n).sample("abcdefgh", 2) for n in range(40))
-    return tuple(Order(n / 20, transfer(*pair, 200), deadline_s) for n, pair in enumerate(pairs))
+    return tuple(Order(n / 20, transfer(*pair, 200), deadline_s) for n, pair in enumerate(pairs))  # type: ignore[call-arg]
 
 
 def checkouts(deadline_s: int, blocked: int = 1) -> Orders:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import override
 
 from raytx.storage.engines import place_at
 from raytx.storage.sqlite.disk import RealFiles
@@ -21,6 +22,7 @@ class CountedSqlite(RealFiles):
         self._path = place.log_path
         self._count = 0
 
+    @override
     def connect(self, path, mode):
         connection = super().connect(path, mode)
         connection.set_progress_handler(self._tick, 100)

@@ -311,7 +311,7 @@ class Records:
         held = [txn for txn in mine if not known[txn].ended or known[txn].resolved]
         if not held or rng.random() < 0.4:
             first = self._first(home, self._key())
-            records = [first]
+            records: list[Record] = [first]
             txn = first.transaction
             key = first.key
         else:
@@ -411,7 +411,7 @@ class Records:
         if rng.random() < 0.5:
             return Decided(txn, Decision.COMMIT, at_ms, attempts=2)
         why = [rng.choice(one) for one in (CODES, TEXTS, STEPS, STEPS)]
-        return Decided(txn, Decision.ABORT, at_ms, *why, 3)
+        return Decided(txn, Decision.ABORT, at_ms, *why, 3)  # type: ignore[call-arg]
 
     def _key(self) -> str:
         if self._rng.random() < 0.3:

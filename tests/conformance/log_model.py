@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -418,7 +419,7 @@ class LogModel:
             return AppendResult(AppendStatus.FENCED)
         self.keys[record.key] = record.transaction
         self.transactions[record.transaction] = Entry(record)
-        if origin := record.origin:
+        if origin := cast(Parent | None, record.origin):
             parent = self.transactions[origin.transaction]
             sent = Sent(origin.transaction, origin.step, record.transaction, record.began_ms)
             parent.sent[origin.step] = sent

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from random import Random
+from typing import override
 from unittest.mock import patch
 
 from conformance.engines import DAY_MS, HOUR_MS, START_MS, TEXTS, check_successor, same
@@ -74,6 +75,7 @@ class WatchedStore(Store):
         self._model = model
         self.reads = []
 
+    @override
     def load(self, keys):
         found = super().load(keys)
         model = self._model
@@ -81,15 +83,18 @@ class WatchedStore(Store):
             self.reads.append((f"row {key}", found.get(key), model.rows.get(key)))
         return found
 
+    @override
     def value(self, key):
         found = super().value(key)
         self.reads.append((f"value of {key!r}", found, self._model.values.get(key)))
         return found
 
+    @override
     def write(self, rows, was, values, epochs):
         super().write(rows, was, values, epochs)
         self._epochs = dict(epochs)
 
+    @override
     def commit(self, rows, values, **options):
         super().commit(rows, values, **options)
         model = self._model

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import override
+
 from pydantic import BaseModel
 
 from raytx.actors.service import NotYet, Refused, Service, State
@@ -65,6 +67,7 @@ class Shelf(Service):
     def rollback_slow(self, state: State, request: Take, result: Taken) -> None:
         state.pop("answer", None)
 
+    @override
     def audit(self, state, rows, *, purged=False) -> ServiceAudit:
         return ServiceAudit(
             {"values": len(state), "rows": sum(1 for _ in rows), "purged": int(purged)},

@@ -544,7 +544,7 @@ def message_readers(source: Source) -> list[str]:
     if is_exempt or not is_part_of(module_of(path), MESSAGE_USERS):
         return []
     return [
-        f"{path}:{node.lineno} reads a message"
+        f"{path}:{node.lineno} reads a message"  # type: ignore[attr-defined]
         for node in nodes_of(tree)
         for text in texts_read_by(node)
         if isinstance(text, ast.Name | ast.Attribute) and ast.unparse(text).endswith("message")
@@ -582,7 +582,7 @@ def stray_patches(source: Source) -> list[str]:
         return []
     foreign = foreign_names(tree)
     return [
-        f"{path}:{node.lineno} patches {ast.unparse(owner)}"
+        f"{path}:{node.lineno} patches {ast.unparse(owner)}"  # type: ignore[attr-defined]
         for node in nodes_of(tree)
         if (owner := owner_changed_by(node)) and is_foreign(owner, foreign)
     ]

@@ -1,6 +1,7 @@
 """Two banks in databases of their own, a card provider, and a flow that each test supplies."""
 
 from contextlib import ExitStack
+from typing import override
 
 import psycopg
 import pymysql
@@ -58,7 +59,8 @@ class Bank(DatabaseService):
 class MysqlBank(Bank):
     mysql_row_counts = "found"
 
-    def transact_add(self, db: pymysql.Connection, request: tuple[int, int]) -> int | Refused:
+    @override
+    def transact_add(self, db: pymysql.Connection, request: tuple[int, int]) -> int | Refused:  # type: ignore[override]
         self.calls += 1
         cursor = db.cursor()
         cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", request[::-1])
@@ -66,13 +68,15 @@ class MysqlBank(Bank):
         (left,) = cursor.fetchone()
         return left if left >= 0 else Refused("NO_FUNDS")
 
-    def transact_run(self, db: pymysql.Connection, statements: list[str]) -> str:
+    @override
+    def transact_run(self, db: pymysql.Connection, statements: list[str]) -> str:  # type: ignore[override]
         cursor = db.cursor()
         for statement in statements:
             cursor.execute(statement)
         return str(cursor.fetchone()[0]) if cursor.description else ""
 
-    def query_run(self, db: pymysql.Connection, statement: str) -> str:
+    @override
+    def query_run(self, db: pymysql.Connection, statement: str) -> str:  # type: ignore[override]
         return self.transact_run(db, [statement])
 
 

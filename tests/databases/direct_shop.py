@@ -34,7 +34,7 @@ def note(db: Session, order: Order, what: str) -> None:
 
 def restock(db: Session, item: int, count: int) -> bool:
     update = text("UPDATE stock SET units = units + :n WHERE id = :id AND units + :n >= 0")
-    return bool(db.execute(update, {"id": item, "n": count}).rowcount)
+    return bool(db.execute(update, {"id": item, "n": count}).rowcount)  # type: ignore[attr-defined]
 
 
 def at_provider(statement: str, *values: object) -> list[tuple]:

@@ -96,7 +96,7 @@ def report_of(app, schema, url, monkeypatch, **options):
     monkeypatch.setitem(check.check_app.__kwdefaults__, "cases", 0)
     monkeypatch.setattr("tempfile.tempdir", str(schema.parent))
     monkeypatch.setitem(sys.modules, "errands", module := ModuleType("errands"))
-    module.app = app
+    module.app = app  # type: ignore[attr-defined]
     options = {"parts": ("contract",), "strict": True, **options}
     plan = CheckPlan("errands:app", postgres=find_url(url), schema=schema, **options)
     results = run_all.run_all(plan)

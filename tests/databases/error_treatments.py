@@ -11,9 +11,11 @@ A real server raises each error, in place of a statement of the handler or of ra
 import re
 import ssl
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -52,6 +54,8 @@ _VARYING = re.compile(r" \([^()]*, line \d+.*|^ .*\n?|\w+ on /[^\s:]+", re.MULTI
 
 
 class Subject(DatabaseService):
+    work: Callable[[Any], Any]
+
     name = "subject"
     transaction_isolation = "READ COMMITTED"
     commits_last = False
@@ -97,8 +101,8 @@ class Recorder(ExitStack):
         """Record the errors that no statement can ask for."""
         timeout = psycopg.errors.LockNotAvailable("timeout")
         untrusted = pymysql.OperationalError(2003, "untrusted")
-        timeout.server_source_function = "ProcessInterrupts"
-        untrusted.original_exception = ssl.SSLCertVerificationError()
+        timeout.server_source_function = "ProcessInterrupts"  # type: ignore[attr-defined]
+        untrusted.original_exception = ssl.SSLCertVerificationError()  # type: ignore[attr-defined]
         kinds = "OperationalError", "ProgrammingError", "InterfaceError", "DataError"
         errors = [getattr(driver, kind)(TEXT) for driver in (psycopg, pymysql) for kind in kinds]
         for error in (*errors, timeout, psycopg.errors.UniqueViolation(TEXT), ValueError(TEXT)):

@@ -49,7 +49,7 @@ class OnMysql(DatabaseService):
     def transact_book(self, db: Session, entry: Entry) -> Refused | None:
         db.execute(text("INSERT INTO entries VALUES (:number, :account, :amount)"), dict(entry))
         found = db.execute(text(_ADD.format(":amount", ":account")), dict(entry))
-        return None if found.rowcount else Refused("NO_FUNDS")
+        return None if found.rowcount else Refused("NO_FUNDS")  # type: ignore[attr-defined]
 
 
 async def transfer(tx: Tx, order: Transfer) -> None:

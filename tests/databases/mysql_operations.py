@@ -6,6 +6,7 @@ Django can load only one driver, so each needs a process. The results go to FOLD
 
 import json
 import sys
+from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -13,6 +14,7 @@ from enum import IntEnum
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 from uuid import UUID
 
 import django
@@ -97,7 +99,7 @@ RAW = {
     "list": raw("SELECT name FROM items WHERE id IN %s ORDER BY id", [1, 2]),
     "set": store("tags", {"a", "b"}),
     "numbers": raw("SELECT %s, %s, %s, %s", 0.1, Decimal("1E+3"), True, 2**63),
-    "objects": raw("SELECT %s, %s", UUID(int=1), IntEnum("Size", "S").S),
+    "objects": raw("SELECT %s, %s", UUID(int=1), IntEnum("Size", "S")["S"]),
     "times": raw("SELECT %s, %s, %s", date(2020, 1, 1), time(1, 2), timedelta(days=-1, hours=3)),
     "aware time": store("seen", datetime(2021, 1, 1, tzinfo=UTC)),
     "dict": store("name", {1: 2}),
@@ -277,6 +279,7 @@ def outcome_of(work, db):
 
 
 class OnPymysql(DatabaseService):
+    works: dict[str, Callable[[Any], Any]]
     name = "shop"
     transaction_isolation = "READ COMMITTED"
     commits_last = False
@@ -292,6 +295,7 @@ class OnPymysql(DatabaseService):
 
 
 class OnSqlalchemy(DatabaseService):
+    works: dict[str, Callable[[Any], Any]]
     name = "shop"
     transaction_isolation = "READ COMMITTED"
     commits_last = False
@@ -306,6 +310,7 @@ class OnSqlalchemy(DatabaseService):
 
 
 class OnDjango(DjangoService):
+    works: dict[str, Callable[[Any], Any]]
     name = "shop"
     transaction_isolation = "READ COMMITTED"
     commits_last = False

@@ -203,7 +203,7 @@ class Program:
 
         def execute(statement):
             result = session.execute(sa.text(statement))
-            return result.scalar() if result.returns_rows else None
+            return result.scalar() if result.returns_rows else None  # type: ignore[attr-defined]
 
         with Session(self.bind if way == "bound" else self.engine) as session, session.begin():
             if way == "read only":

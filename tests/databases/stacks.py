@@ -1,8 +1,10 @@
 """An app's engine for each supported stack, and a service that runs any function as a step."""
 
 import asyncio
+from collections.abc import Callable
 from contextlib import ExitStack
 from itertools import count
+from typing import Any, cast, override
 from uuid import uuid4
 
 import psycopg
@@ -52,18 +54,21 @@ class Plain(DatabaseService):
     name = "east"
     transaction_isolation = "READ COMMITTED"
     commits_last = False
+    work: Callable[[Any], Any]
 
     def transact_work(self, db: psycopg.Connection, request: int) -> None:
         self.found = self.work(db)
 
 
 class Orm(Plain):
-    def transact_work(self, db: Session, request: int) -> None:
+    @override
+    def transact_work(self, db: Session, request: int) -> None:  # type: ignore[override]
         self.found = self.work(db)
 
 
 class AsyncOrm(Plain):
-    async def transact_work(self, db: AsyncSession, request: int) -> None:
+    @override
+    async def transact_work(self, db: AsyncSession, request: int) -> None:  # type: ignore[override]
         self.found = await db.run_sync(self.work)
 
 
@@ -77,7 +82,7 @@ class Steps(ExitStack):
 
     def __init__(self, service: DatabaseService, url: str, rules=DEFAULT_RULES) -> None:
         super().__init__()
-        self.service = service
+        self.service = cast(Plain, service)
         self.shared = Shared(service, uuid4().hex, service.bound, rules)
         self._lane = DatabaseLane(self.shared)
         self._numbers = count(1)

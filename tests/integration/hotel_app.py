@@ -7,6 +7,7 @@ import threading
 import time
 from datetime import timedelta
 from pathlib import Path
+from typing import override
 
 import anyio.to_thread
 from pydantic import BaseModel
@@ -129,7 +130,8 @@ class ByRequest(ByReference):
 
     name = "by_request"
 
-    async def rollback_room(self, call: Call, stay: Stay, result: str | None) -> None:
+    @override
+    async def rollback_room(self, call: Call, stay: Stay, result: str | None) -> None:  # type: ignore[override]
         stay.books.note("rollback", call.idempotency_key)
         for room in stay.books.rooms():
             stay.books.release(room)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from typer.testing import CliRunner
+from typer.testing import CliRunner, Result
 
 from polling import WAIT_S
 from raytx.cli.main import cli
@@ -27,6 +27,7 @@ class LifecycleCommands:
 
     def __call__(self, *arguments: str, expect: int = 0, given: str | None = None) -> str:
         command = self.command(*arguments)
+        done: subprocess.CompletedProcess[str] | Result
         if arguments[0] in {"up", "down"}:
             done = subprocess.run(
                 command, capture_output=True, text=True, timeout=WAIT_S, check=False

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import contextmanager
+from typing import override
 
 import httpx2
 from pydantic import BaseModel
@@ -56,6 +57,7 @@ class Declaring(Silent):
     name = "declaring"
 
     @contextmanager
+    @override
     def first_request(self):
         try:
             yield

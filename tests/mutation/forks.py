@@ -96,7 +96,7 @@ def _forked(config: pytest.Config, run: Callable[[Connection], None]) -> Iterato
             try:
                 os.setpgid(0, 0)
                 ours.close()
-                config._tmp_path_factory._basetemp = Path(scratch).resolve()
+                config._tmp_path_factory._basetemp = Path(scratch).resolve()  # type: ignore[attr-defined]
                 run(theirs)
             finally:
                 os._exit(0)

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType
+from typing import override
 
 import libcst as cst
 import libcst.matchers as m
@@ -36,6 +37,7 @@ class Mutant:
     old: cst.CSTNode
     new: cst.CSTNode
 
+    @override
     def __str__(self) -> str:
         old, new = (" ".join(self.module.code_for_node(n).split()) for n in (self.old, self.new))
         return f"{self.path}:{self.lines[-1]} {self.function}: {old}  ->  {new}"

@@ -8,6 +8,7 @@ import socketserver
 import tempfile
 import threading
 from contextlib import contextmanager, suppress
+from typing import override
 
 from raytx.testing.postgres_server import PORT
 
@@ -45,6 +46,7 @@ class Proxy(socketserver.ThreadingUnixStreamServer):
         work()
         return [now - then for now, then in zip(self.passed, before, strict=True)]
 
+    @override
     def finish_request(self, client, _address):
         with socket.socket(socket.AF_UNIX) as server, suppress(ConnectionError):
             server.connect(f"{self.target}/{SOCKET}")

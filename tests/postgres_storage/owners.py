@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import itertools
 from contextlib import ExitStack, closing
+from typing import cast
 
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.storage.engines import place_at
 from raytx.storage.postgres.days import DAY_MS
+from raytx.storage.postgres.place import PostgresPlace
 from raytx.storage.postgres.reader_pool import borrowed
 from raytx.storage.tables import ServiceChanges
 from raytx.wire.ids import make_id
@@ -105,7 +107,7 @@ class Stores(ExitStack):
 
     def __init__(self, url):
         super().__init__()
-        self.place = place_at(url)
+        self.place = cast(PostgresPlace, place_at(url))
         self.place.create_stores(["stock"])
 
     def open(self, kind, place=None):

@@ -1,14 +1,19 @@
 """A transaction log on PostgreSQL."""
 
 from contextlib import closing
+from typing import override
 
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.storage.place import Place
 from raytx.wire.records import Decided, Decision
 from unit.orchestrator.transaction_log.log_bench import NOW, Log
 
 
 class PostgresLog(Log):
+    path: Place
+
+    @override
     def open_tables(self, run):
         return self.path.open_log(run)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from typing import Any
+from typing import Any, override
 
 from psycopg import Connection
 from pydantic import BaseModel
@@ -81,6 +81,7 @@ class Scripted(SqlService):
     def query_q(self, db: Connection, request: Job) -> Done:
         return self._follow(db, request)
 
+    @override
     def audit(self, db, rows, *, purged=False) -> ServiceAudit:
         self._follow(db, Job(number=-1))
         (effects,) = db.execute("SELECT count(*) FROM effects").fetchone()
@@ -124,7 +125,7 @@ class SqlOwner:
         works = [work(one) if isinstance(one, int) else one for one in steps]
         outcomes = run_round(self.runner, self.store, works, Retention(), now_ms)
         self.replies = [outcome.reply for outcome in outcomes]
-        return [reply and reply.status for reply in self.replies]
+        return [reply.status if reply else None for reply in self.replies]
 
     def query(self, plan) -> str:
         self.plans[0] = plan

@@ -4,6 +4,7 @@ import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass
 from itertools import count
+from typing import override
 
 import psycopg
 
@@ -32,6 +33,7 @@ class WatchedProvider(ShopProvider):
         self.callers = defaultdict(dict)
         super().__init__()
 
+    @override
     def answer(self, path, key, body):
         _, instance, action = path.split("/")
         path = f"/{action}"

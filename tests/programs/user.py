@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from typing import override
 
 from manual import block_with
 from manual_reader import Reader
@@ -20,6 +21,7 @@ class User(Reader):
             block = block.replace(shown, used)
         self.follow("console", block)
 
+    @override
     def type(self, command: str, shown: str = "") -> None:
         command = re.sub(r"^pip .*? && | +# .*", "", command)
         if command.startswith("raytx new "):
@@ -31,10 +33,12 @@ class User(Reader):
             self.shell.stop_later(command.split()[3])
         super().type(command, shown)
 
+    @override
     def simulate(self, command: str, shown: str) -> str:
         """Run only the checks that no time limit cuts short, so that any machine gets as far."""
         return self.run(re.sub(r"--seconds \d+", "--seconds 1e-9", command), shown)
 
+    @override
     def compare(self, command: str, printed: str, shown: str) -> None:
         if command.startswith(_PRINTS_VALUES):
             super().compare(command, printed, shown)

@@ -21,7 +21,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, override
 from urllib.parse import parse_qsl
 
 import uvicorn
@@ -306,6 +306,7 @@ class PaymentProvider:
 class _Lost(Response):
     """The connection closes in the middle of the response."""
 
+    @override
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         headers = [(b"content-length", b"1000")]
         await send({"type": "http.response.start", "status": 200, "headers": headers})

@@ -5,6 +5,7 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import override
 
 
 @dataclass
@@ -31,6 +32,7 @@ class ShopProvider(ThreadingHTTPServer):
         self._lock = threading.Lock()
         threading.Thread(target=self.serve_forever).start()
 
+    @override
     def server_close(self):
         self.shutdown()
         super().server_close()
@@ -66,6 +68,8 @@ class ShopProvider(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
+    server: ShopProvider
+
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         status = self.server.answer(self.path, self.headers["Idempotency-Key"], body)
@@ -74,5 +78,6 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_response(status)
             self.end_headers()
 
+    @override
     def log_message(self, *_):
         pass

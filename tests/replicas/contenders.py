@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack, closing
 from itertools import count
+from typing import cast
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from raytx.deploy.replicas.reach import Reach
 from raytx.storage.engines import place_at
 from raytx.storage.place import DeploymentRecord, ReplicaRole
 from raytx.storage.postgres import lease
+from raytx.storage.postgres.place import PostgresPlace
 from raytx.storage.postgres.presence import LOOKS_MISSED, Presence
 from raytx.storage.processes import ProcessId
 from raytx.wire.runs import of_replica
@@ -46,7 +48,7 @@ class Contender(ExitStack):
 
     def __init__(self, url, *answers, process=None):
         super().__init__()
-        self.place = place_at(url)
+        self.place = cast(PostgresPlace, place_at(url))
         number = next(_NUMBERS)
         if not self.place.exists():
             self.place.create_stores(())

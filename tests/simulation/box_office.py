@@ -4,7 +4,7 @@ from collections import defaultdict
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from pydantic import BaseModel
 
@@ -12,6 +12,7 @@ from raytx import (
     Abort,
     App,
     Call,
+    DatabaseService,
     Flow,
     NotYet,
     RateLimit,
@@ -240,7 +241,7 @@ class BoxOffice(Driven):
 
     def deploy(self, *versions: int) -> None:
         """Restart with these versions of `book` and `refund`. Only version 1 has bugs."""
-        subflow = self.app.by_service["book"]
+        subflow = cast(Service, self.app.by_service["book"])
         others = [flow for flow in self.app.flows if flow.name not in ("book", "refund")]
         children = [
             replace(child, version=version, run=child.run if version == 1 else FIXES[child.name])
@@ -268,7 +269,8 @@ class BoxOffice(Driven):
         stored = self.stored(key)
         if (decided := stored.decided) is None:
             return "parked" if stored.parked else "waits"
-        return decided.code or self.app.flow_named("order").read_value(decided.flow.value)
+        order = cast(Flow, self.app.flow_named("order"))
+        return decided.code or order.read_value(decided.flow.value)
 
     def watch(self, seconds: int) -> Watched:
         """Run until the order is decided or parked, and return its state and the time taken."""
@@ -301,7 +303,7 @@ def box_office(*, parent=(), do=(), has_sql=False, has_fix=False, frees_rows=Fal
     services = [Bank(), Courier(), Seats()]
     if has_sql:
         services.append(Tables("tables", "READ COMMITTED"))
-    services[2].frees_rows_in_outages = frees_rows
+    cast(DatabaseService, services[2]).frees_rows_in_outages = frees_rows
     booking = Subflow(do=flow(book, services, **dict(do)), undo=flow(refund, services))
     flows = [
         flow(order, [*services, booking], **dict(parent)),

@@ -66,7 +66,7 @@ class Driven(ScriptedCluster):
         settle(self)
 
 
-def status_of(cluster, role: str = "log") -> ActorStatus:
+def status_of(cluster: Driven, role: str = "log") -> ActorStatus:
     loop = cluster.client.loop
     tasks = []
     status = cluster.roles[role].actor.status()

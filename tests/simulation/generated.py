@@ -13,7 +13,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache, partial
 from itertools import chain, count, zip_longest
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from pydantic import BaseModel
 
@@ -633,6 +633,7 @@ class GeneratedWorkload(Workload):
     def __init__(self) -> None:
         super().__init__(app, "flow")
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         return with_redrives(self._draw_without_redrives(rng), rng)
 

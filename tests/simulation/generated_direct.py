@@ -6,6 +6,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
+from typing import override
 
 from raytx import App, DatabaseService, Refused, RollbackOrder
 from raytx.testing import Options, Simulator, Workload
@@ -108,12 +109,14 @@ class DirectWorkload(generated_sql.SqlWorkload):
         app = generated_sql.app_with(self._tables, plans, rollback_order=RollbackOrder.PARALLEL)
         Workload.__init__(self, app, "flow")
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         if options.database_errors or options.database_faults:
             options = replace(options, cancel=rng.pick("direct cancels", (options.cancel, 0.3)))
         return options
 
+    @override
     def migrated(self, migrations: int) -> App:
         if migrations not in self._releases:
             others = generated.GeneratedWorkload.migrated(self, migrations).services

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache
+from typing import override
 
 from raytx import App, RollbackOrder
 from raytx.testing import Options, Simulator, Workload
@@ -39,6 +40,7 @@ class LastWorkload(generated_sql.SqlWorkload):
         self._releases: dict[int, App] = {}
         Workload.__init__(self, app_with_decider(deciders[0]), "flow")
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         if not (options.kills or options.database_errors or options.database_faults):
@@ -53,6 +55,7 @@ class LastWorkload(generated_sql.SqlWorkload):
             cancel=rng.pick("cancels at the end", (options.cancel, 0.3)),
         )
 
+    @override
     def migrated(self, migrations: int) -> App:
         if migrations not in self._releases:
             app = app_with_decider(self._deciders[migrations % len(self._deciders)])

@@ -10,6 +10,7 @@ import random
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cache, lru_cache, partial
+from typing import override
 
 from raytx import (
     Abort,
@@ -178,9 +179,11 @@ class _MixedRun(generated._FlowRun):
     async def remind(self, stage: Stage, index: int) -> None:
         await self.tx.step("post.send", "ann", stage.choice, name=f"remind{index}", may_abort=True)
 
+    @override
     async def after_commit(self, stage: Stage, _index: int) -> None:
         self.tx.after_commit("post.send", *["ann", 2][: stage.choice % 3])
 
+    @override
     async def start(self, stage: Stage, index: int, saga: str = "child") -> str:
         return await super().start(stage, index, "child" if saga == "flow" else saga)
 
@@ -195,6 +198,7 @@ class _MixedRun(generated._FlowRun):
         children = {f"{flow}/{owner}/{number}": Input(number=number) for number in numbers}
         tx.start_all(flow, children, key=f"batch/{tx.transaction}/{index}", then=then)
 
+    @override
     async def abort(self, stage: Stage, index: int) -> None:
         try:
             await super().abort(stage, index)
@@ -288,6 +292,7 @@ def _app(*, has_decider: bool) -> App:
 class MixedWorkload(Workload):
     """Many schedules have cancels, redrives, a restore, or a queue at the providers."""
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         if rng.between("few faults", 0, 2) == 0:

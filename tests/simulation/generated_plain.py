@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache
+from typing import override
 
 from raytx import App, Call, Refused, RollbackOrder, Service, StepError, Tx, WaitTimeout
 from raytx.testing import Options, Simulator, Workload
@@ -141,12 +142,14 @@ class PlainWorkload(generated_sql.SqlWorkload):
         self._releases: dict[int, App] = {}
         Workload.__init__(self, app_with_decider(decider), "flow")
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         if options.kills or options.database_errors or options.database_faults:
             options = replace(options, cancel=rng.pick("plain cancels", (options.cancel, 0.3)))
         return options
 
+    @override
     def migrated(self, migrations: int) -> App:
         if migrations not in self._releases:
             others = generated.GeneratedWorkload.migrated(self, migrations).services
@@ -154,6 +157,7 @@ class PlainWorkload(generated_sql.SqlWorkload):
             self._releases[migrations] = replace(self.app, services=[*others, *own])
         return self._releases[migrations]
 
+    @override
     def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:
         """These flows wait only after refusals, so no wait may fail."""
         return generated.GeneratedWorkload.wrong_errors(self, errors)

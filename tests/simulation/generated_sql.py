@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache, lru_cache
 from itertools import chain
+from typing import override
 
 from raytx import App, DatabaseService, Refused, RollbackOrder, Service, Tx
 from raytx.testing import Options, Simulator, Workload
@@ -156,6 +157,7 @@ class SqlWorkload(generated.GeneratedWorkload):
     def __init__(self) -> None:
         Workload.__init__(self, app, "flow")
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = self._draw_faults(rng)
         workers = rng.pick("workers", (1, 1, 2, 3))
@@ -198,9 +200,11 @@ class SqlWorkload(generated.GeneratedWorkload):
             restore_after_ms=downtime_ms,
         )
 
+    @override
     def migrated(self, migrations: int) -> App:
         return _with_tables(super().migrated(migrations))
 
+    @override
     def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:
         return super().wrong_errors(text for text in errors if "cannot wait after" not in text)
 

@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cache, lru_cache
+from typing import override
 
 from raytx import App
 from raytx.testing import Simulator, Workload
@@ -46,9 +47,11 @@ class WebWorkload(SqlWorkload):
         Workload.__init__(self, first, "flow")
         self._first = first
 
+    @override
     def migrated(self, migrations: int) -> App:
         return _with_tables(self._first, generated.GeneratedWorkload.migrated(self, migrations))
 
+    @override
     def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:
         return super().wrong_errors(text for text in errors if "has already written" not in text)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from itertools import count
-from typing import Literal
+from typing import Literal, override
 from unittest.mock import patch
 
 from pydantic import BaseModel
@@ -218,7 +218,8 @@ class HeldShop(Driven):
         self.run_for(then_ms)
         return key
 
-    def finish(self) -> dict[str, int]:
+    @override
+    def finish(self) -> dict[str, int]:  # type: ignore[override]
         Callee.is_slow = False
         self.check()
         return self.stores.read_state("left") | self.stores.read_state("right")

@@ -6,6 +6,7 @@ Whenever one of them is parked or crashes, another takes its number.
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache
+from typing import override
 
 from raytx import App, Flow, RollbackOrder, Saga, SerializableService, State, Step, Tx
 from raytx.testing import Options, Simulator, Workload
@@ -80,6 +81,7 @@ app = App(
 
 
 class Billing(Workload):
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         transactions = rng.pick("renewals", (2, 3, 4))

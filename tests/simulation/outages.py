@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
 from itertools import product
+from typing import override
 
 from raytx import App, Flow, StepError, Tx
 from raytx.testing import Options, Simulator, Workload
@@ -17,6 +18,7 @@ from raytx.wire.records import Decision
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
 from simulation.databases.server import RowWait
+from simulation.engine.layered import SimulatedCluster
 from simulation.generated import BLOCK, Input
 from simulation.generated_sql import Tables
 from simulation.generated_web import WebTables
@@ -74,6 +76,7 @@ app = App(
 
 
 class Outages(Workload):
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         return Options(
             transactions=rng.pick("crowd", (1, 1, 4)),
@@ -88,12 +91,14 @@ class Outages(Workload):
 
 
 class _Outage(ChargeCounter):
-    def plan_faults(self, cluster) -> None:
+    @override
+    def plan_faults(self, cluster: SimulatedCluster) -> None:
         super().plan_faults(cluster)
         cluster.databases["shipping"].app_down_until_ms = cluster.now_ms + cluster.options.phase_ms
         _Customer(cluster).come()
 
-    def check(self, cluster, charges) -> None:
+    @override
+    def check(self, cluster: SimulatedCluster, charges) -> None:
         shop, kind = plan_of("", cluster.options.first_example)
         has_to_yield = shop.startswith("yielding") or cluster.options.transactions > 1
         is_undisturbed = not (has_to_yield or _faults(cluster) or cluster.options.phase_ms > 45_000)
@@ -112,7 +117,7 @@ class _Outage(ChargeCounter):
 class _Customer:
     """An ordinary program that needs the shop's row for a moment, several times a second."""
 
-    def __init__(self, cluster) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         shop, kind = plan_of("", cluster.options.first_example)
         self._cluster = cluster
         self._server = cluster.databases[shop]
@@ -136,7 +141,7 @@ class _Customer:
             cluster.after(300, None, self.come)
 
 
-def _faults(cluster) -> set[str]:
+def _faults(cluster: SimulatedCluster) -> set[str]:
     return {kind for kind, _ in cluster.rng.fired} - {"transaction", "half-open connection"}
 
 

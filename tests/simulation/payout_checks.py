@@ -41,7 +41,7 @@ class PayoutChecks:
         outside = cluster.outside
         self._next_observer = outside.on_request
         if cluster.is_restored:
-            for request in self._next_observer.__self__._payments.served_before:
+            for request in self._next_observer.__self__._payments.served_before:  # type: ignore[attr-defined]
                 self._note(request.kind, request.call, request.wall_ms)
         outside.on_request = self._on_request
         cluster.on_call.append(self._on_call)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, override
 from zlib import crc32
 
 from raytx import Abort, App, Call, Flow, Refused, RollbackOrder, Service, StepError, Tx
@@ -133,6 +133,7 @@ class Payouts(Workload):
     def __init__(self) -> None:
         super().__init__(app, "order")
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         options = replace(

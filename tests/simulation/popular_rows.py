@@ -6,8 +6,9 @@ without a caller. Few generated flows have this shape, and none of them come in 
 
 from dataclasses import replace
 from functools import cache, partial
+from typing import cast, override
 
-from raytx import App, Flow, Tx
+from raytx import App, DatabaseService, Flow, Tx
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from raytx.testing.simulation.observers.guarantees import Guarantee
@@ -15,6 +16,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.wire.records import Decision
 from simulation.databases.faults import ANOTHER_WRITER, ROWS
 from simulation.databases.model import Model, with_empty_databases
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.operations.payments import Payments, request_of
 from simulation.generated import BLOCK, Input
 from simulation.generated_sql import Tables
@@ -64,12 +66,13 @@ async def renewal(tx: Tx, data: Input) -> None:
 
 _SERVICES = [Carrier(), Shop("shop", "SERIALIZABLE"), Shop("depot", "SERIALIZABLE")]
 # This limits the charges of every order with a caller, whatever makes it run again.
-_SERVICES[-1].frees_rows_in_outages = True
+cast(DatabaseService, _SERVICES[-1]).frees_rows_in_outages = True
 _COMMON = {"input": Input, "services": _SERVICES, "example": lambda number: {"number": number}}
 app = App(_SERVICES, [Flow(name=run.__name__, run=run, **_COMMON) for run in (checkout, renewal)])
 
 
 class PopularRows(Workload):
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         return Options(
             transactions=rng.pick("crowd", (4, 8, 12, 12)),
@@ -89,13 +92,14 @@ class PopularRows(Workload):
 class ChargeCounter(Model):
     """Counts every prepare as a charge, as a provider without authorisations would."""
 
-    def plan_faults(self, cluster) -> None:
+    @override
+    def plan_faults(self, cluster: SimulatedCluster) -> None:
         super().plan_faults(cluster)
         payments = Payments([])
         cluster.outside.on_request = lambda *call: payments.apply(request_of(cluster, *call))
         cluster.final_checks.append(partial(self.check, cluster, payments.charges))
 
-    def check(self, cluster, charges) -> None:
+    def check(self, cluster: SimulatedCluster, charges) -> None:
         """Only work without a caller may exceed the limit, and not because of conflicts alone."""
         faults = {kind for kind, _ in cluster.rng.fired} - {"transaction"}
         plan = plan_of("", cluster.options.first_example)

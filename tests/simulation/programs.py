@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from itertools import islice
 from math import inf
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, override
 from zlib import crc32
 
 from pydantic import BaseModel, ConfigDict
@@ -30,6 +30,7 @@ from raytx import (
     State,
     TooLittle,
 )
+from raytx.actors.runtime.migrations.state_migrations import StateMigration
 from raytx.app_code.cpu_limit import thread_limit
 
 PIECES = ("z0", "z1")
@@ -135,7 +136,7 @@ def _migrate(key: str, value: Any) -> dict[str, Any]:
 class _Interpreter:
     def __init__(self, name: str, migrations: int = 0) -> None:
         self.name = name
-        self.state_migrations = [_migrate] * migrations
+        self.state_migrations: Sequence[StateMigration] = [_migrate] * migrations
         self.tag = "+" * migrations + "="
         super().__init__()
 
@@ -258,6 +259,7 @@ class Depot(_Interpreter, Service):
     def query_holds(self, state: State, request: Listing) -> Listing:
         return self.listing(state, "zhold/")
 
+    @override
     def audit(self, state: State, rows: Iterable[Any], *, purged: bool = False) -> ServiceAudit:
         """Compare each transaction's committed holds with the holds that its code has used."""
         wrong = [f"{key} is {text}" for key, text in state.items() if not text.startswith(self.tag)]

@@ -7,6 +7,7 @@ flows are both paid in the lost period and sensitive to the time at which they r
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import cache
+from typing import override
 
 from raytx import Abort, App, Flow, StepError, Tx, WaitTimeout
 from raytx.testing import Options, Simulator, Workload
@@ -79,6 +80,7 @@ app = App(
 
 
 class Purchases(Workload):
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         # A price that changes gets the order parked, which would hide the other features' paths.
         prices = 1 << FEATURES.index("prices")

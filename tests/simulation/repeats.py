@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import cache
+from typing import override
 
 from raytx.testing import Options, Simulator
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -12,6 +13,7 @@ __all__ = ["plan_of", "simulator"]
 
 
 class Repeats(Purchases):
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         # An order that waits for days outlasts its provider's keys.

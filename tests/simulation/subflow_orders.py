@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, override
 from zlib import crc32
 
 from raytx import Abort, App, Flow, RollbackOrder, StepError, Subflow, Tx, WaitTimeout
@@ -154,6 +154,7 @@ class SubflowWorkload(Workload):
     def __init__(self) -> None:
         super().__init__(app, "order")
 
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         return with_redrives(self._draw_without_redrives(rng), rng)
 

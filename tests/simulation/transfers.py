@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from raytx import App, Call, Flow, NotYet, Refused, SerializableService, State, StepError, Tx
 from raytx.definitions.definition import decode_plain
@@ -57,6 +57,7 @@ class Accounts(SerializableService):
 
 
 class Screening(Carrier):
+    @override
     async def prepare_run(self, call: Call, program: Program) -> Result | Refused | NotYet:
         if program.mood != "broken":
             return await super().prepare_run(call, program)
@@ -128,6 +129,7 @@ def without_faults(options: Options) -> Options:
 
 
 class Transfers(Workload):
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = replace(
             super().draw(rng),

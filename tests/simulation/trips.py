@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, override
 
 from pydantic import BaseModel
 
@@ -83,6 +83,7 @@ class Places(Service):
         state["held"] -= request.people
         state["free"] += request.people
 
+    @override
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
@@ -122,6 +123,7 @@ class Hotels(Places):
         await asyncio.sleep(0.2)
         return 3 * request.people
 
+    @override
     def prepare_book(self, state: State, request: Booking, answer: int) -> Booked | Refused:  # type: ignore[override]
         """Hold beds at the quoted price."""
         held = super().prepare_book(state, request)
@@ -162,6 +164,7 @@ class Purse(Service):
         state["told"] = state.get("told", 0) + 1
         return Nothing()
 
+    @override
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from raytx import App, Flow, StepError, Tx
 from raytx.definitions.definition import decode_plain
@@ -120,6 +120,7 @@ app = App(
 
 
 class Checkouts(Workload):
+    @override
     def draw(self, rng: SeededRandom) -> Options:
         options = replace(
             super().draw(rng),

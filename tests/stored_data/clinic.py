@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from datetime import timedelta
 from decimal import Decimal
+from typing import override
 
 from pydantic import BaseModel
 
@@ -55,6 +56,7 @@ class Rooms(Service):
     def rollback_take(self, state: State, request: Visit, result: Note) -> None:
         state["free"] += 1
 
+    @override
     def audit(self, state, rows, *, purged: bool = False) -> ServiceAudit:
         taken = sum(row.state == "COMMITTED" and "@" in row.request["email"] for row in rows)
         stored = state.get("taken", 0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from typing import override
 
 from pydantic import BaseModel
 
@@ -55,6 +56,7 @@ class Hall(SerializableService):
         state.add("tea", order.teas)
         return Done()
 
+    @override
     def audit(self, state, rows, *, purged: bool = False) -> ServiceAudit:
         booked = sum((row.operation, row.state) == ("book", "COMMITTED") for row in rows)
         seats = sum(key[0].isupper() for key in state)

@@ -6,7 +6,7 @@ does not grow with the number of transfers.
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, override
 
 from pydantic import Field, StrictBool
 
@@ -140,6 +140,7 @@ class Accounts(Service):
     def rollback_open(self, state: State, request: OpenRequest, result: Opened) -> None:
         _ACCOUNTS.rollback_deposit(state, request.lines)
 
+    @override
     def audit(
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import ExitStack
 from inspect import iscoroutinefunction
 from threading import Thread
+from typing import override
 
 import fastapi
 import flask
@@ -33,6 +34,7 @@ class OnLoop(httpx2.BaseTransport):
         self._inner = httpx2.ASGITransport(app, raise_app_exceptions=False)
         self._loop = loop
 
+    @override
     def handle_request(self, sent):
         async def call():
             got = await self._inner.handle_async_request(sent)
@@ -58,7 +60,7 @@ class Site(ExitStack):
         self.framework, self.driver = stack.split()
         self.works = []
         self.found = None
-        self.loop = None
+        self.loop: asyncio.AbstractEventLoop | None = None
         if self.framework == "django":
             self.app = self._django()
             options["alias"] = ["east", "west"] if lends_replica else "east"

@@ -7,6 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from typing import override
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 import flask
@@ -91,6 +92,7 @@ def tracer_provider(_actor, _data):
 
 
 class _Quiet(WSGIRequestHandler):
+    @override
     def log_message(self, *_):
         pass
 
@@ -101,6 +103,7 @@ class _Server(WSGIServer):
     request_queue_size = 64
     workers: ThreadPoolExecutor
 
+    @override
     def process_request(self, request, address):
         served = self.workers.submit(super().process_request, request, address)
         # The handler raises if its client has been killed.
@@ -180,6 +183,9 @@ def lose_response(deliver):
 
 
 class WebBanksRig(BanksRig):
+    east: WebBank
+    west: WebBank
+
     def __init__(self, server, data) -> None:
         super().__init__(server, data)
         for url in self.urls:

@@ -1,7 +1,7 @@
 """The options of `python -m tests.chaos.modes`, and the kind of run that they select."""
 
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, override
 
 from typer import Option
 
@@ -31,6 +31,7 @@ class ModeOptions(ChaosOptions):
     ] = False
 
     @property
+    @override
     def app_path(self) -> str:
         if not self.databases:
             return super().app_path
@@ -38,6 +39,7 @@ class ModeOptions(ChaosOptions):
         return f"chaos.modes.databases_app:{name}"
 
     @property
+    @override
     def has_flows(self) -> bool:
         return self.databases or super().has_flows
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from typing import override
 
 from chaos.modes.own_databases import OwnDatabases
 from chaos.modes.worker_faults import WorkerFaults
@@ -21,6 +22,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 class SqlAppends(Appends):
     """Flows on more lists, because a row serves one flow at a time and even a read locks it."""
 
+    @override
     def work(self, number: int) -> Work:
         data = make_transaction(number, prefix=f"{self.run}-", seed=self._seed, keys=4 * KEYS)
         return Work(number, FLOW, f"{self.run}-append-{number}", data)
@@ -30,10 +32,12 @@ class _OnDatabases(Fault):
     appends = "chaos.modes.databases:SqlAppends"
     takes_snapshots = False
 
+    @override
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
         self._databases = OwnDatabases(stack, self.evidence)
         return super().deploy(data, stack)
 
+    @override
     def verify(self) -> Iterator[str]:
         yield from super().verify()
         with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
@@ -45,6 +49,7 @@ class _DatabaseInjector(FaultInjector):
         super().__init__(*arguments, **named)
         self._databases = databases
 
+    @override
     def _harm_actors(self, step: PlannedFault) -> None:
         if step.kind not in DATABASE_KINDS:
             super()._harm_actors(step)
@@ -57,7 +62,8 @@ class PlannedOnDatabases(_OnDatabases, PlannedFaults):
     own_kinds = DATABASE_KINDS
 
     @property
-    def injector_class(self):
+    @override
+    def injector_class(self):  # type: ignore[override]
         return partial(_DatabaseInjector, self._databases)
 
 
@@ -68,9 +74,11 @@ class ReplicasOnDatabases(_OnDatabases, LostReplicas):
 class KilledWorkers(_OnDatabases, KilledNodes):
     """Each round first kills and freezes workers."""
 
+    @override
     def describe(self) -> str:
         return f"{super().describe()}, each after one worker is killed and another is frozen"
 
+    @override
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
         deployed = super().deploy(data, stack)
         self._workers = WorkerFaults(self, self._cluster, self._deployment)
@@ -78,11 +86,13 @@ class KilledWorkers(_OnDatabases, KilledNodes):
         self.required = RequiredFaults(others=dict.fromkeys(kinds, self.rounds))
         return deployed
 
+    @override
     def inject(self, number: int) -> None:
         self.campaign.view.begin(number, "one worker is killed, and another is frozen")
         self._workers.inject(number)
         super().inject(number)
 
+    @override
     def verify(self) -> Iterator[str]:
         yield from super().verify()
         yield from self._workers.problems()

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
+from typing import override
 
 import ray.util
 
@@ -75,9 +76,11 @@ class Zombies(_LostNodes):
     _ZOMBIE_MS = (500, 2_500)
     _EXIT_S_MAX = 20.0
 
+    @override
     def describe(self) -> str:
         return f"{self.rounds} nodes lost while their actors keep running"
 
+    @override
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
         self.counts.update(
             zombie_shards=0, zombie_stores=0, zombies_left_by_themselves=0, nodes_lost=0
@@ -91,6 +94,7 @@ class Zombies(_LostNodes):
         self._alive = [self._cluster.start(ip, (STORE, SHARD)) for ip in self._ADDRESSES]
         return stack.enter_context(self._deploy(data))
 
+    @override
     def inject(self, number: int) -> None:
         campaign = self.campaign
         counts = self.counts
@@ -123,6 +127,7 @@ class Zombies(_LostNodes):
         self._replacing = self._starting.submit(self._cluster.start, node.ip, (STORE, SHARD))
         self._say_counts()
 
+    @override
     def heal(self) -> None:
         try:
             if self._replacing is not None:
@@ -132,6 +137,7 @@ class Zombies(_LostNodes):
             while self._stopped:
                 send(self._stopped.pop(), signal.SIGCONT)
 
+    @override
     def verify(self) -> Iterator[str]:
         if (zombies := self.counts["zombie_shards"]) < self.rounds:
             yield f"only {zombies} shards kept running while a successor served"
@@ -154,9 +160,11 @@ class Partitions(_LostNodes):
     _HEAD = 0
     _OTHERS = (1, 2)
 
+    @override
     def describe(self) -> str:
         return f"{self.rounds} partitions: {', '.join(Drop)}, short and long"
 
+    @override
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
         self.counts.update(cuts=0, nodes_given_up=0, zombie_shards=0)
         name = f"rtx{os.getpid() % 10_000}"
@@ -166,6 +174,7 @@ class Partitions(_LostNodes):
             self._start(index)
         return stack.enter_context(self._deploy(data, self._network.command(self._HEAD)))
 
+    @override
     def inject(self, number: int) -> None:
         drop = list(Drop)[number % len(Drop)]
         is_long = number % 2 == 0
@@ -191,10 +200,12 @@ class Partitions(_LostNodes):
             self._start(indexes[node.ip])
         self._say_counts()
 
+    @override
     def heal(self) -> None:
         for index in self._OTHERS:
             self._network.restore(index)
 
+    @override
     def verify(self) -> Iterator[str]:
         if not self.counts["zombie_shards"] and self.rounds > 1:
             yield "no partitioned shard kept running while a successor served"

@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.wire.ids import began_ms_of
 from raytx.wire.messages import epoch_of_execution, first_execution
@@ -14,6 +13,7 @@ from raytx.wire.records import Decided, Decision, FlowEnd
 from raytx.wire.step_names import BUILT_IN
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.server import Prepared, Server
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations.orders import begun_of, key_of
 

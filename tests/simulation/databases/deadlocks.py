@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import Blocker, ExecutionId
 from raytx.orchestrator.core.state import views
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.wire.messages import A_WORKER
 from simulation.databases.service import SimulatedDatabaseService
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 
 LOOK_EVERY_MS = 60

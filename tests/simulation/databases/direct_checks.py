@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from raytx.actors.runtime.databases.protocol.barriers import Barrier, Stage
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId
 from raytx.orchestrator.core.flows.progress import answers_of
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.wire.direct_steps import Direct
 from raytx.wire.messages import Kind
 from raytx.wire.receipt_names import OrderName
 from raytx.wire.records import LoggedStep, Resolved, StoredTransaction
 from simulation.databases.server import Effect, Prepared, Server
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations.orders import key_of
 

@@ -35,13 +35,13 @@ from raytx.definitions.flow import commits_last
 from raytx.errors import ErrorCode, RaytxError
 from raytx.rpc.transport import service_of_worker
 from raytx.storage.place import Loss
-from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.wire.ids import began_ms_of
 from raytx.wire.messages import Kind
 from raytx.wire.reasons import Reason
 from raytx.wire.receipt_names import CLOCK_SKEW_MS, OrderName
 from simulation.databases.replaced_shards import replace_shard_sometimes
 from simulation.databases.server import Blocked, OpenTransaction, Outdated, RowWait, Savepoint
+from simulation.engine.layered import SimulatedProcess
 from simulation.engine.observers.situations import Situation
 
 VOTES_MAX = 100
@@ -215,7 +215,7 @@ class SimulatedDatabase:
         else:
             cut_until_ms = 0 if lane in self._open else self.cut_until_ms
             until_ms = max(self._server.down_until_ms, cut_until_ms)
-            result = _DOWN if self._cluster.now_ms < until_ms else self._do(lane, job)
+            result: Any = _DOWN if self._cluster.now_ms < until_ms else self._do(lane, job)
             if first := isinstance(job, jobs.Begin) and job.then(result):
                 self._run(lane, first, lambda ran: done(result.with_result(ran)))
             else:
@@ -292,7 +292,7 @@ class SimulatedDatabase:
                 db.savepoints[-1].result = prepared_result(run)
                 operation.finish(command, db, request, operation.read_result(prepared_result(run)))
                 return Answer(b"")
-            result = operation.start(command, db, request, UNASKED)  # type: ignore[arg-type]
+            result = operation.start(command, db, request, UNASKED)
         except Outdated:
             db.undo(command.position)
             self._cluster.reach(Situation.SERIALIZATION_FAILURE)

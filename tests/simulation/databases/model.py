@@ -12,6 +12,7 @@ from simulation.databases.faults import DatabaseFaults
 from simulation.databases.operator import attend_databases
 from simulation.databases.server import Server
 from simulation.databases.service import database_process
+from simulation.engine.layered import SimulatedCluster
 
 
 def with_empty_databases(app):
@@ -22,10 +23,10 @@ class Model:
     process = staticmethod(database_process)
     moments_from_now = staticmethod(moments_from_now)
 
-    def server(self, cluster, name):
+    def server(self, cluster: SimulatedCluster, name):
         return Server(name, partial(cluster.after, 0, None))
 
-    def plan_faults(self, cluster):
+    def plan_faults(self, cluster: SimulatedCluster):
         DatabaseChecks(cluster)
         DirectChecks(cluster)
         DatabaseFaults(cluster)

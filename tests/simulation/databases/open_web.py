@@ -5,6 +5,7 @@ From its first step until its seal, a transaction occupies one of two workers. T
 """
 
 from functools import partial
+from typing import override
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
@@ -28,6 +29,7 @@ class SimulatedOpenDatabase(SimulatedDatabase):
         queued = {db.name: [A_WORKER] for db in self._queued_ms if db in self._server.open}
         return queued | {A_WORKER: [db.name for db in self._served]} if self._served else {}
 
+    @override
     def _do(self, lane, job):
         if isinstance(job, jobs.Suspend):
             if (db := self._open.get(lane)) not in self._server.open:
@@ -43,6 +45,7 @@ class SimulatedOpenDatabase(SimulatedDatabase):
             return result | self.worker_waits() | {A_WORKER: idle} if idle else result
         return result
 
+    @override
     def _continue(self, db, job, done) -> None:
         cluster = self._cluster
         chance = self._cluster.options.database_errors

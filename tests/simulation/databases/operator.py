@@ -7,10 +7,10 @@ from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.errors import ErrorCode
 from raytx.storage.memory.log_tables import LogContents
 from raytx.testing.simulation.callers.operator import WHO, WHY
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.wire.messages import ActKind
 from simulation.databases.server import Server
 from simulation.databases.service import SimulatedDatabaseService
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 
 # The services get time to act first, so that their mistakes show.

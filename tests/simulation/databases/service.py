@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from copy import copy
-from typing import Any
+from typing import Any, override
 
 from msgspec.structs import replace
 
@@ -19,7 +19,6 @@ from raytx.errors import ErrorCode
 from raytx.storage.place import Loss
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import SimulatedProcess
-from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.world import World
 from raytx.wire.messages import A_CONNECTION, Command, Inquiry, Kind, Reply, Status
@@ -29,6 +28,7 @@ from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.web import SimulatedWebDatabase
 from simulation.databases.workers import SimulatedWorker
+from simulation.engine.layered import SimulatedService
 from simulation.engine.observers.situations import Situation
 from simulation.engine.place import SimulatedPlace
 
@@ -49,22 +49,27 @@ class SimulatedDatabaseService(SimulatedService):
         core: DatabaseCore = self.actor._core
         return core
 
+    @override
     def boot(self) -> None:
         super().boot()
         actor = self.actor
         actor._spec = replace(actor._spec, workers=self.cluster.options.workers)
 
+    @override
     def stretched(self, limit_s: float) -> float:
         return limit_s
 
+    @override
     def load_service(self, spec: ParticipantSpec) -> Any:
         service: Any = copy(super().load_service(spec))
         service.connections_max = self.cluster.options.connections_max or service.connections_max
         return service
 
+    @override
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
         return operations_of(service)
 
+    @override
     def open_database(
         self,
         service: Any,
@@ -79,18 +84,22 @@ class SimulatedDatabaseService(SimulatedService):
         self.database = kind(self, operations, service)
         return self.database
 
+    @override
     def log_losses(self, _spec: ParticipantSpec) -> list[Loss]:
         stores = self.cluster.stores
         return SimulatedPlace(stores).open_losses() if stores.notes else []
 
+    @override
     def died(self) -> None:
         if self.database is not None:
             self.database.close()
 
+    @override
     def _check_begun(self, prepare: Command) -> None:
         if prepare.operation not in (RECEIPT, FENCE_OFF):
             super()._check_begun(prepare)
 
+    @override
     def _check_lets_sleep(self, inquiries: list[Inquiry]) -> None:
         """A vote from a wake that the log has lost stays until the flow wakes again."""
         server = self.cluster.databases[self.role]
@@ -99,14 +108,17 @@ class SimulatedDatabaseService(SimulatedService):
             [one for one in inquiries if ExecutionId(one.transaction, one.execution) not in lost]
         )
 
+    @override
     def _note_error(self, reply: Reply) -> None:
         """A lost worker is not the app's mistake."""
         if not reply.message.startswith((f"service-{self.role}-worker-", "no worker is usable")):
             super()._note_error(reply)
 
+    @override
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
         """Every message names its execution, so this service may answer a replaced shard."""
 
+    @override
     def _check_violation(self, reply: Reply) -> None:
         server = self.cluster.databases[self.role]
         if self._is_direct(reply):
@@ -118,6 +130,7 @@ class SimulatedDatabaseService(SimulatedService):
         elif reply.transaction not in self.cluster.ended:
             super()._check_violation(reply)
 
+    @override
     def _check_durability(self, reply: Reply) -> None:
         """Check that the database has made every commit that the service acknowledges."""
         cluster = self.cluster

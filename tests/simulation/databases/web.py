@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import (
@@ -36,6 +36,7 @@ from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.wire.receipt_names import OrderName
 from simulation.databases.lanes import DELAYS_MS, LOST, Done, SimulatedDatabase
 from simulation.databases.server import Blocked, OpenTransaction, Prepared, Savepoint
+from simulation.engine.layered import SimulatedProcess
 from simulation.engine.observers.situations import Situation
 
 _FAULTS = ("old replica", "lost response", "late copy", "second copy", "slow app", "abandoned")
@@ -75,11 +76,12 @@ class _Post:
 class SimulatedWebDatabase(SimulatedDatabase):
     """The service's `writes(request)` says whether an envelope is to be prepared."""
 
-    def __init__(self, process: Any, operations: Any, service: Any) -> None:
+    def __init__(self, process: SimulatedProcess, operations: Any, service: Any) -> None:
         super().__init__(process, operations, service)
         self._service = service
         self._executions: dict[OpenTransaction | None, _Execution] = {}
 
+    @override
     def _do(self, lane: int, job: jobs.Job) -> object:
         if isinstance(job, jobs.Finish) and (db := self._open.get(lane)) in self._server.open:
             self._undo(self._executions[db], 0)
@@ -94,6 +96,7 @@ class SimulatedWebDatabase(SimulatedDatabase):
             self._executions[self._open[lane]] = _Execution(vote, result, reads)
         return result
 
+    @override
     def _continue(self, db: OpenTransaction | None, job: Any, done: Done) -> None:
         if db is None or db not in self._server.open:
             done(LOST)
@@ -237,7 +240,7 @@ class SimulatedWebDatabase(SimulatedDatabase):
         elif failure := self._failure_of(post, reply, is_prepared=prepared is not None):
             sessions = [one for one in self._server.open if one.name == post.session.name]
             result = outcomes.settled(failure, lambda: bool(prepared or sessions[1:]))
-        elif reply.outcome is WebOutcome.PREPARED:
+        elif reply.outcome is WebOutcome.PREPARED:  # type: ignore[union-attr]
             self._cluster.reach(Situation.PREPARED_EARLY)
             execution.vote.note_prepared(EarlyWrite(command, ""))
             execution.prepared = prepared

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import Any
+from typing import Any, cast, override
 
 from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.databases.lanes.worker_messages import MESSAGES, Assignment
@@ -29,6 +29,7 @@ from simulation.databases.web import SimulatedWebDatabase
 class SimulatedWorker(SimulatedProcess, ServiceProcess):
     database: SimulatedDatabase | None = None
 
+    @override
     def boot(self) -> None:
         self._calls: dict[object, SimulatedCall] = {}
         service = ParticipantSpec(
@@ -41,12 +42,15 @@ class SimulatedWorker(SimulatedProcess, ServiceProcess):
         )
         self.actor = DatabaseWorker(WorkerSpec(service_actor(self.role), service), self)
 
+    @override
     def load_service(self, spec: ParticipantSpec) -> Participant:
         return self.app.by_service[spec.name]
 
+    @override
     def stretched(self, limit_s: float) -> float:
         return limit_s
 
+    @override
     def open_database(
         self,
         service: Any,
@@ -61,10 +65,12 @@ class SimulatedWorker(SimulatedProcess, ServiceProcess):
         self.database = kind(self, operations, service)
         return self.database
 
+    @override
     def died(self) -> None:
         if self.database is not None:
             self.database.close()
 
+    @override
     def arrived(self, request: NetworkMessage) -> None:
         """The network may double a call, but the service must not make a second one."""
         message = MESSAGES.decode(request.body)
@@ -81,13 +87,14 @@ class _CheckedLanes(SimulatedDatabase):
         self._owners: dict[int, ExecutionId] = {}
         self._answered: dict[int, set[int]] = {}
 
+    @override
     def run(self, lane: int, job: jobs.Job, done: Done) -> None:
         if isinstance(job, jobs.Begin):
             self._owners.pop(lane, None)
             self._answered[lane] = set()
         step = jobs.step_of(job)
         is_seal = isinstance(job, jobs.Seal) and (job.decides or not job.commits)
-        if named := step or (is_seal and job.receipt):
+        if named := step or (is_seal and cast(jobs.Seal, job).receipt):
             vote = ExecutionId(named.transaction, named.execution)
             if self._owners.setdefault(lane, vote) != vote:
                 self._violation(f"runs a job of {vote} in the transaction of {self._owners[lane]}")

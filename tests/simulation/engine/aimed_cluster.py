@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import chain
+from typing import cast, override
 
 from raytx.rpc.bundling import LONG_POLL_S
 from raytx.testing.simulation.callers.operator import LATER_MS
 from raytx.testing.simulation.callers.waits import cancel_endless_flows
-from raytx.testing.simulation.clusters.aimed_cluster import AimedCluster
 from raytx.testing.simulation.clusters.cluster import RESTART_MS, SimulatedCluster
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.layers import layer
@@ -20,6 +20,8 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Workload
 from simulation.engine.checks.bystanders import harmed
+from simulation.engine.layered import AimedCluster
+from simulation.engine.layered import Workload as CheckedWorkload
 from simulation.engine.observers.calm_phase import SILENCE_MS_MAX, CalmPhase
 from simulation.engine.observers.probes import Probes, locks_of
 from simulation.engine.observers.situations import Situation
@@ -38,6 +40,7 @@ class ProbedCluster(AimedCluster):
         super().__init__(initial, options, rng)
         self._probes = Probes(self)
 
+    @override
     def add_operators(self, workload: Workload) -> None:
         if self.stores.log_journal is None and self.options.erasures:
             ErasingOperator(self)
@@ -45,8 +48,9 @@ class ProbedCluster(AimedCluster):
         if self.options.redrive:
             RedrivingOperator(self)
         self._backup = BackupAndRestore(self, workload)
-        workload.watch(self)
+        cast(CheckedWorkload, workload).watch(self)
 
+    @override
     def begin_calm(self, workload: Workload) -> bool:
         """Let the cluster become idle, and then count its messages."""
         options = self.options
@@ -73,26 +77,30 @@ class ProbedCluster(AimedCluster):
         )
         return True
 
+    @override
     def finish(self, workload: Workload) -> None:
         aborts = (
             f"{txn}: {decided.code}: {decided.message}" for txn, decided in self.decisions.items()
         )
-        for text in workload.wrong_errors(chain(self.mistakes, aborts)):
+        for text in cast(CheckedWorkload, workload).wrong_errors(chain(self.mistakes, aborts)):
             self.violation(Guarantee.SERIALIZABLE, text)
         orders = [stored.begun for stored in self.ended.values()]
-        bystanders = workload.bystanders(self.options, orders)
+        bystanders = cast(CheckedWorkload, workload).bystanders(self.options, orders)
         for text in harmed(self, bystanders):
             self.violation(Guarantee.SPARED, text)
         self._backup.restore(partial(_run_restored, workload))
 
+    @override
     def arriving(self, process: SimulatedProcess, message: NetworkMessage) -> None:
         self._probes.arriving(process, message)
 
+    @override
     def send(self, message: NetworkMessage) -> None:
         if message.call.method == "erase" and message.body == b"":
             self._check_erased(message)
         super().send(message)
 
+    @override
     def reach(self, situation: Situation) -> None:
         super().reach(situation)
         if self.faulty:
@@ -114,7 +122,7 @@ def _run_restored(workload: Workload, cluster: SimulatedCluster) -> None:
     cluster.faulty = True
     cluster.watched = cluster.options.crash > 0
     cluster.start_all()
-    workload.watch(cluster)
+    cast(CheckedWorkload, workload).watch(cluster)
     cancel_endless_flows(cluster)
     plan_faults(cluster, workload)
     run_overtime(cluster)

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import msgspec
 
@@ -64,6 +64,7 @@ class Marks:
         self.counts: dict[str, int] = {}
         self.add(counts or {})
 
+    @override
     def __repr__(self) -> str:
         return f"Marks({self.counts})"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 from raytx.storage.place import DIRECTORY_SCHEMA, Definitions, DeploymentRecord, Manifest, Place
 from raytx.storage.processes import ProcessId
@@ -19,12 +19,15 @@ class SimulatedPlace(Place):
         self._deployed = deployed
         self._services = [name for name in stores.names if name != "log"]
 
+    @override
     def exists(self) -> bool:
         return True
 
+    @override
     def manifest(self) -> Manifest:
         return Manifest(DIRECTORY_SCHEMA, log="", services=dict.fromkeys(self._services, ""))
 
+    @override
     def record(self) -> DeploymentRecord:
         return DeploymentRecord(
             *(DIRECTORY_SCHEMA, 0, "serving", "", "", ""),
@@ -37,15 +40,19 @@ class SimulatedPlace(Place):
             definitions=self._deployed,
         )
 
+    @override
     def read_log(self) -> StoreSnapshot:
         return self._stores.read_sql("log")
 
+    @override
     def read_service(self, name: str) -> StoreSnapshot:
         return self._stores.read_sql(name)
 
+    @override
     def read_note(self, name: str) -> Any:
         return self._stores.notes.get(name)
 
+    @override
     def write_note(self, name: str, value: object) -> None:
         self._stores.notes[name] = value
 

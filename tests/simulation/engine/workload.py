@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
 
 from raytx.application.app import App
 from raytx.testing import Workload
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.layers import layer
 from raytx.wire.records import Begun
+from simulation.engine.layered import SimulatedCluster
 
 
 @layer
@@ -22,7 +22,7 @@ class CheckedWorkload(Workload):
         """Yield the errors and aborts that only broken isolation can cause in this app."""
         return iter(())
 
-    def watch(self, cluster: Any) -> None:
+    def watch(self, cluster: SimulatedCluster) -> None:
         """Add this workload's own operators and checks to a cluster, also to a restored one."""
 
     def bystanders(self, options: Options, orders: Sequence[Begun]) -> Iterator[Begun]:

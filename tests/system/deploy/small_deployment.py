@@ -33,6 +33,7 @@ from raytx.storage.processes import this_process
 from raytx.wire.messages import (
     SCHEMA_VERSION,
     ClientBundle,
+    LookupRequest,
     OutcomeBundle,
     OutcomeMessage,
     OutcomeStatus,
@@ -76,9 +77,10 @@ class Shard:
             else:
                 admitted.append(one)
         self.submitted += [one.key for one in admitted]
+        asked: list[SubmitRequest | LookupRequest] = [*admitted, *bundle.lookups]
         told += [
             OutcomeMessage(one.number, "0" * 32, OutcomeStatus.COMMITTED)
-            for one in [*admitted, *bundle.lookups]
+            for one in asked
             if self.answers_all or not one.key.startswith("wait")
         ]
         if not told:

@@ -17,6 +17,7 @@ class Receiver:
     """A webhook receiver that responds with the given statuses, and then with 204."""
 
     def __init__(self):
+        self.url = ""
         self.got = []
         self.statuses = []
         self.transports = set()

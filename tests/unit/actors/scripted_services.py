@@ -66,7 +66,7 @@ def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901, P
             case ["first", prefix]:
                 seen.append(dict(state.scan(prefix, limit=1)))
             case ["last", prefix, *after]:
-                seen.append(dict(state.scan(prefix, *after, limit=1, reverse=True)))
+                seen.append(dict(state.scan(prefix, *after, limit=1, reverse=True)))  # type: ignore[misc]
             case ["until", key, value]:
                 while state.get(key) != int(value):
                     pass

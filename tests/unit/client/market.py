@@ -19,6 +19,7 @@ from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.client.connection import Connection
 from raytx.client.handle import Pending
+from raytx.client.open_clients import CLIENTS
 from raytx.errors import IndefiniteError
 from raytx.rpc.transport import service_actor, shard_actor
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
@@ -121,7 +122,7 @@ transfer = Saga(
             name=service,
             service=service,
             operation="add",
-            request=lambda context, sign=sign: Change(amount=sign * context.input.amount),
+            request=lambda context, sign=sign: Change(amount=sign * context.input.amount),  # type: ignore[misc]
             compensation="subtract the amount",
         )
         for service, sign in (("north", -1), ("south", 1))
@@ -164,7 +165,7 @@ class Market:
         )
         with patch.object(client_module, "open_connection", lambda _: self.connection):
             self.client = Client(deployment)
-        client_module.CLIENTS.discard(self.client)
+        CLIENTS.discard(self.client)
 
     def run(self, duration_ms: int) -> None:
         process = self.cluster.client
@@ -177,7 +178,7 @@ class Market:
         until_ms = self.cluster.now_ms + limit_ms
         while not handle.done() and self.cluster.now_ms < until_ms:
             self.run(5)
-        return handle.outcome(0) if hasattr(handle, "outcome") else handle.answer(0)
+        return handle.outcome(0) if hasattr(handle, "outcome") else handle.answer(0)  # type: ignore[attr-defined]
 
     def _port(self, actor: str, method: str) -> Any:
         port = Ports(self.cluster.client)(actor, method)

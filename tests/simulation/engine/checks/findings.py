@@ -11,7 +11,6 @@ from raytx.definitions.flow import flows_run_by, undo_of
 from raytx.errors import ErrorCode
 from raytx.storage.memory.log_tables import LogContents
 from raytx.testing.simulation.checks.invariants import Finding, wrong_rows
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.decoders import REQUESTS
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.workload import flows_of
@@ -23,6 +22,7 @@ from simulation.engine.checks.bystanders import lost_work
 from simulation.engine.checks.starts import broken_history, missing_ticks, repeated_effects
 from simulation.engine.checks.subflows import excess_keys, repeated_dos, wrong_undos
 from simulation.engine.checks.waits import wrong_events
+from simulation.engine.layered import SimulatedCluster
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
 # The states with which a locking step may first enter the ledger. Until the decision, the step has

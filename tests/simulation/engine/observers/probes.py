@@ -14,7 +14,6 @@ from raytx.orchestrator.core.flows.parts import StepIdentity
 from raytx.testing.simulation.clusters.aimed_cluster import content_of, name_of
 from raytx.testing.simulation.decoders import APPENDED
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
-from raytx.testing.simulation.world import World
 from raytx.wire.erasure import EraseRequest
 from raytx.wire.ids import began_ms_of
 from raytx.wire.log_messages import AppendResult, AppendStatus, RedoReply, TakeReply
@@ -45,6 +44,7 @@ from raytx.wire.records import (
     resume_step,
 )
 from raytx.wire.step_names import StepKind
+from simulation.engine.layered import World
 from simulation.engine.observers.situations import Situation
 
 # Situations, each with a value that is true if the situation is present.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from typing import override
 
 from raytx.deploy.record import POLL_S, START_S_MAX
 from raytx.deploy.reloads.handover import LEASE_MS, SHARD_S_MAX, Handover
@@ -11,11 +12,12 @@ from raytx.errors import ErrorCode, RaytxError, config_error
 from raytx.rpc.transport import service_actor
 from raytx.storage.place import Definitions
 from raytx.testing.simulation.callers.deploys import SimulatedRelease, follow
-from raytx.testing.simulation.clusters.cluster import RESTART_MS, SimulatedCluster
+from raytx.testing.simulation.clusters.cluster import RESTART_MS
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.wire.records import StoredTransaction
 from raytx.wire.runs import of_reload
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations.releases import ON_SOME_ENTRIES, PlannedMigrationError
 from simulation.engine.operations.supervisor import SimulatedCheck, SimulatedSupervisor
@@ -68,28 +70,35 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         self._check_released()
         return ""
 
+    @override
     def _go_on(self) -> None:
         self._supervisor.check_alive()
 
+    @override
     def _open_check(self, progress: Callable[[str], None]) -> SimulatedCheck:
         return SimulatedCheck(self._supervisor, self._old, self._new, progress)
 
+    @override
     def _import_app(self, checker: SimulatedCheck) -> Definitions:
         return checker.definitions
 
+    @override
     def _create_standbys(self) -> None:
         for role in self._roles:
             self._standbys[role] = self._cluster.start_standby(role, self._new_run, *self._new)
 
+    @override
     def _await_standbys(self) -> None:
         self._supervisor.step()
         for process in self._standbys.values():
             if process.alive and process.actor._state != "standby":
                 self._cluster.violation(Guarantee.FENCED, f"{process} starts before the handover")
 
+    @override
     def _freeze_old_shards(self, payload: bytes) -> None:
         self._supervisor.ask(self._shards_of(self._old_run), SHARD_S_MAX, "freeze", payload)
 
+    @override
     def _freeze_new_shards(self, payload: bytes) -> None:
         self._supervisor.ask(self._shards_of(self._new_run), SHARD_S_MAX, "freeze", payload)
 
@@ -101,6 +110,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             process for process in alive if process.run == run and process.role.startswith("shard-")
         ]
 
+    @override
     def _try_freeze_log(self, lease_ms: int, timeout_s: float) -> bytes | None:
         if (log := self._cluster.log) is None:
             return None
@@ -108,13 +118,16 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             self._cluster.reach(Situation.HANDOVER_REPEATED)
         return next(iter(self._supervisor.ask([log], timeout_s, "freeze", lease_ms)), None)
 
+    @override
     def _release_log(self) -> None:
         self._supervisor.ask(self._current(["log"]), 0, "freeze", 0)
 
+    @override
     def _announce_switch(self, *, is_switching: bool) -> None:
         self._supervisor.check_alive()
         self._cluster.switching_run = self._old_run if is_switching else ""
 
+    @override
     def _switch(self) -> None:
         cluster = self._cluster
         if cluster.faulty and cluster.rng.hits("switch outlasts the lease", LATE_SWITCH):
@@ -131,9 +144,11 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         cluster.plan(cluster.rng.between("follow", 1, max(RESTART_MS)), partial(follow, cluster))
         self._supervisor.step()
 
+    @override
     def _has_switched(self) -> bool:
         return self._cluster.run != self._old_run
 
+    @override
     def _kill_old_actors(self) -> None:
         # Ray kills in the background, so the two runs can overlap.
         cluster = self._cluster
@@ -141,6 +156,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             delay_ms = cluster.rng.pick("old actor's end", (0, 0, 5, 100))
             cluster.after(delay_ms, None, partial(cluster.crash, process, "removed"))
 
+    @override
     def _wake_standbys(self, polled: Callable[[Collection[str]], None]) -> None:
         cluster = self._cluster
         supervisor = self._supervisor
@@ -160,6 +176,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
                 [role if role in cluster.shard_roles else service_actor(role) for role in waiting]
             )
 
+    @override
     def _kill_other_runs(self) -> None:
         self._supervisor.check_alive()
         kill_other_runs(self._cluster)

@@ -2,9 +2,9 @@
 
 import re
 
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.wire.messages import Parent, Redrive, SubflowCall
 from raytx.wire.records import Begun
+from simulation.engine.layered import SimulatedCluster
 
 # What a redrive adds to a lineage.
 NEXT_ATTEMPT = "+redrive"

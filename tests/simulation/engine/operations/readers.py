@@ -9,19 +9,19 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 from raytx.admin.data.export import export
 from raytx.client.changes import Change, Changes
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.storage.tables import LOG_KIND, StoreSnapshot, service_kind
 from raytx.testing.simulation.checks.isolation import TakenExport, differences_of_export
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.values.plain import decode_for_caller
 from raytx.wire.ids import began_ms_of
 from raytx.wire.log_messages import AppendResult
 from raytx.wire.records import Begun, Decided, Decision, Record
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 from simulation.engine.place import SimulatedPlace
 
@@ -237,6 +237,7 @@ class _Pause(threading.Event):
 
     is_over = False
 
+    @override
     def wait(self, timeout: float | None = None) -> bool:
         if not self.is_over:
             raise _IdleError
@@ -248,6 +249,7 @@ class _Place(SimulatedPlace):
     """No event happens while a reader runs, so all snapshots show one moment."""
 
     @contextmanager
+    @override
     def read_at_one_moment(self) -> Iterator[Mapping[str, StoreSnapshot]]:
         names = {LOG_KIND: "log"} | {service_kind(name): name for name in self._services}
         with ExitStack() as stack:

@@ -8,10 +8,10 @@ from typing import Final
 
 from raytx.errors import ErrorCode
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.wire.log_messages import AppendResult, AppendStatus
 from raytx.wire.messages import ActKind
 from raytx.wire.records import Act, Begun, Decided, Decision, Record, StoredTransaction
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 
 # Each attempt may abort again or start further work, so a schedule needs a limit.

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any, override
 
 from raytx.application.app import App
 from raytx.deploy.check.migration_check import applied_migrations
 from raytx.deploy.reloads.handover import deploy_or_return
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.callers.deploys import POLL_MS, Deploys, SimulatedRelease
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.wire.runs import of_start
+from simulation.engine.layered import SimulatedCluster, Workload
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations.handover import SimulatedHandover, kill_other_runs, refusals
 from simulation.engine.operations.releases import PlannedMigrationError, migrations_of, with_flaw
@@ -25,7 +26,11 @@ SUCCESSOR_MS = (100, 3_000, 12_000)
 
 @layer
 class Reloads(Deploys):
-    def faults(self) -> list[tuple[str, int, Callable[[SimulatedCluster], None]]]:
+    _cluster: SimulatedCluster
+    _workload: Workload
+
+    @override
+    def faults(self) -> list[tuple[str, int, Callable[[Any], None]]]:
         count = self._cluster.options.migrations
         return [*super().faults(), ("migration", count, lambda _: self._plan(self._next_migration))]
 
@@ -35,12 +40,14 @@ class Reloads(Deploys):
         cluster.note("migration", f"number {cluster.migrations}")
         return SimulatedRelease(self._migrated(cluster.options.bad_migration), cluster.bad_release)
 
+    @override
     def _install(self, release: SimulatedRelease) -> None:
         if self._cluster.options.handover:
             self._reload(self._allowed(release))
         else:
             super()._install(release)
 
+    @override
     def _watch(self) -> None:
         """Wait until every service has migrated its state, or one of them has refused to."""
         cluster = self._cluster

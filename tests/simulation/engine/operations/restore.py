@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from raytx.actors.runtime.handlers.call import Call
 from raytx.admin.data.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
@@ -26,17 +26,16 @@ from raytx.orchestrator.transaction_log.lost_orders import are_sales_held
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.storage.restores import BACKUP_NOTE
 from raytx.testing.simulation.callers.operator import WHO, WHY
-from raytx.testing.simulation.clusters.aimed_cluster import AimedCluster
-from raytx.testing.simulation.clusters.cluster import BOOT_MS, SimulatedCluster
+from raytx.testing.simulation.clusters.cluster import BOOT_MS
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.stores.database_model import Moment
 from raytx.testing.simulation.stores.storage import InitialState
-from raytx.testing.simulation.workload import Signal, Workload
+from raytx.testing.simulation.workload import Signal
 from raytx.wire.identities import entries_for
 from raytx.wire.log_messages import AppendResult, AppendStatus, LostOrdersRequest
 from raytx.wire.messages import ActKind, Kind
 from raytx.wire.records import Act, Begun, Decision, Record, Signalled, StoredTransaction, Woken
+from simulation.engine.layered import AimedCluster, SimulatedCluster, SimulatedShard, Workload
 from simulation.engine.observers.situations import Situation
 from simulation.engine.operations import lost_orders
 from simulation.engine.operations.orders import first_ancestor, key_of, lineage_of, order_of
@@ -203,6 +202,7 @@ class _RestoredCluster(AimedCluster):
         self.events_sent += (signal,)
         self.client.signal(signal)
 
+    @override
     def has_requests_under_way(self) -> bool:
         """Keep the clock from skipping while a command of the operator may be sent again.
 

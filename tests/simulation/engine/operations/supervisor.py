@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache, partial
+from typing import override
 
 from msgspec.structs import replace
 
@@ -23,10 +24,10 @@ from raytx.errors import IndefiniteError
 from raytx.storage.place import Definitions
 from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.callers.deploys import SimulatedRelease
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.wire.runs import of_start
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.situations import Situation
 from simulation.engine.place import SimulatedPlace
 
@@ -48,12 +49,15 @@ class SimulatedSupervisor(DeployClock):
         self._is_killed = False
         self._step_ms_max = cluster.rng.pick("supervisor's pace", (2, 20, 20, 200))
 
+    @override
     def monotonic_s(self) -> float:
         return self.cluster.now_ms / 1_000
 
+    @override
     def wall_s(self) -> float:
         return self.cluster.wall_ms / 1_000
 
+    @override
     def sleep(self, seconds: float) -> None:
         cluster = self.cluster
         self.check_alive()
@@ -121,6 +125,7 @@ class SimulatedCheck(ReleaseCheck):
         # The trials report their progress by the real clock, so `_take_time` reports instead.
         self._trials = MigrationTrials(place, new.code, lambda _: None)
 
+    @override
     def obstacles(self, only: Collection[str] | None = None) -> list[Obstacle]:
         previous = list(next_requests(self._place, self._old.code, only=only))
         found = list(
@@ -134,12 +139,14 @@ class SimulatedCheck(ReleaseCheck):
         self._take_time(lambda _: None)
         return found
 
+    @override
     def latest_migration_obstacles(self) -> list[Obstacle]:
         if found := self._trials.obstacles():
             self._cluster.reach(Situation.TRIAL_FAILS)
         self._take_time(self._progress)
         return found
 
+    @override
     def close(self) -> None:
         self._trials.close()
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from functools import partial
-from typing import TypeVar
+from typing import TypeVar, override
 
 import msgspec
 
@@ -23,6 +23,7 @@ from raytx.wire.ids import partition_of
 from raytx.wire.log_messages import AppendReply, AppendRequest, AppendStatus, TakeRequest
 from raytx.wire.messages import Kind
 from raytx.wire.records import Begun, StoredTransaction
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.observers.failure_coverage import SLOW_MS
 from simulation.engine.place import SimulatedPlace
 
@@ -34,34 +35,41 @@ _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 
 @layer
 class CheckedLog(SimulatedLog):
+    cluster: SimulatedCluster
+
     # The last record of `contents`.
     _position = 0
 
+    @override
     def boot(self) -> None:
         # For each append, the records whose epoch was already superseded when it first arrived.
         self._superseded: dict[SimulatedCall, list[bool]] = {}
         # The runs that a reload has replaced, whose records this log must not store.
         self.sealed_runs = set(self.cluster.replaced_runs)
         super().boot()
-        self.actor._start_erasing = partial(self._start_erasing, self.actor._start_erasing)  # type: ignore[method-assign]
+        self.actor._start_erasing = partial(self._start_erasing, self.actor._start_erasing)
 
+    @override
     def is_switching(self, _spec: LogSpec) -> bool:
         return self.cluster.switching_run == self.cluster.run
 
+    @override
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
         cluster = self.cluster
         super().open_log(spec, retention_ms)
-        self._store.forget = partial(self._forget, self._store.forget)  # type: ignore[method-assign]
+        self._store.forget = partial(self._forget, self._store.forget)
         if cluster.stores.notes:
             # A mark outside the data would be shared with every other schedule on this machine.
             self._read_backup_note(SimulatedPlace(cluster.stores), self._store)
             self.wrote()
         return self._store
 
+    @override
     def wrote(self) -> None:
         super().wrote()
         self._position = self.contents.meta["last_record"]
 
+    @override
     def arrived(self, request: NetworkMessage) -> None:
         if request.method == "append" and request.call not in self._superseded:
             self._superseded[request.call] = [
@@ -75,6 +83,7 @@ class CheckedLog(SimulatedLog):
             self.cluster.coverage.taking(_TAKE.decode(request.body), self.contents, self.owner)
         super().arrived(request)
 
+    @override
     def appended(self, call: SimulatedCall, append: AppendRequest, reply: AppendReply) -> None:
         cluster = self.cluster
         cluster.coverage.appended(append, reply, from_zombie=cluster.is_zombie(append.incarnation))
@@ -94,6 +103,7 @@ class CheckedLog(SimulatedLog):
                 if isinstance(record, Begun) and got.status is not AppendStatus.STORED
             )
 
+    @override
     def _note_decisions(self, transactions: Iterable[StoredTransaction]) -> None:
         transactions = list(transactions)
         for stored in transactions:
@@ -108,12 +118,14 @@ class CheckedLog(SimulatedLog):
         """Return the owner of a partition. The shard is -1 if the partition has no owner."""
         return self._store.owner(partition) or _NO_OWNER
 
+    @override
     def commit_ms(self) -> int:
         delay_ms = super().commit_ms()
         if delay_ms >= SLOW_MS:
             self.cluster.coverage.fire("slow_log")
         return delay_ms
 
+    @override
     def dying(self, when: str) -> None:
         cluster = self.cluster
         appending = self.serving and any(
@@ -140,7 +152,7 @@ class CheckedLog(SimulatedLog):
         start()
         eraser = self.actor._eraser
         assert eraser is not None
-        eraser._services = partial(dict.fromkeys, self.cluster.app.by_service, True)  # type: ignore[assignment]
+        eraser._services = partial(dict.fromkeys, self.cluster.app.by_service, True)
 
     def _forget(
         self, forget: Callable[..., T], request: ForgetRequest, needed: Needed, now_ms: int

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache, partial
+from typing import override
 
 from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
@@ -18,11 +19,15 @@ from raytx.wire.ids import began_ms_of
 from raytx.wire.messages import ALL_EXECUTIONS, Command, CommandBundle, Kind, Reply, Status
 from raytx.wire.records import Decided, Decision, FlowRecords, StoredTransaction
 from raytx.wire.step_names import TURNS, StepKind
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.processes.step_checks import StepChecks
 
 
 @layer
 class CheckedService(SimulatedService):
+    cluster: SimulatedCluster
+
+    @override
     def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
         self._migrations = len(getattr(service, "state_migrations", ()))
         self._applied_before = [
@@ -33,6 +38,7 @@ class CheckedService(SimulatedService):
         ]
         return super().open_store(spec, service)
 
+    @override
     def start_serving(self) -> None:
         super().start_serving()
         if self.has_ledger:
@@ -49,9 +55,11 @@ class CheckedService(SimulatedService):
         runner._handle = partial(self.step_checks.handle, runner._handle)
         runner._handle_all = partial(self.step_checks.handle_all, runner._handle_all)
 
+    @override
     def watched(self, state: State, transaction: str) -> State:
         return self.step_checks.watched(state, transaction)
 
+    @override
     def commanded(self, bundle: CommandBundle) -> None:
         super().commanded(bundle)
         self.cluster.coverage.commanded(bundle.commands)
@@ -64,6 +72,7 @@ class CheckedService(SimulatedService):
             if early := self.cluster.undo_order.note_command(command):
                 self.cluster.violation(Guarantee.ATOMIC, early)
 
+    @override
     def replied(self, peer: str, reply: Reply) -> None:
         cluster = self.cluster
         may_deadlock = reply.lock is not None and self.role != TURNS and not cluster.faulty
@@ -94,6 +103,7 @@ class CheckedService(SimulatedService):
                 text = f"serves without the commit of {txn} {step}, which was applied"
                 self._report(Guarantee.KEPT, text)
 
+    @override
     def wrote(self) -> None:
         """Check that the service keeps the ledger rows of every commit that it may have to redo.
 
@@ -132,6 +142,7 @@ class CheckedService(SimulatedService):
         # Report from the loop, because the runner would mistake a violation for a handler's error.
         self.loop.call_soon(self.cluster.violation, guarantee, f"{self.role} {text}")
 
+    @override
     def dying(self, when: str) -> None:
         this_round = self.actor._round if self.actor and self.has_ledger else ()
         self.cluster.coverage.service_dying([work.command for work in this_round], when)

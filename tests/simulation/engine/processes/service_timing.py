@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, override
 
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS
@@ -12,13 +12,18 @@ from raytx.orchestrator.shard.service_channel import ServiceChannel
 from raytx.testing.simulation.decoders import COMMANDS, INQUIRIES
 from raytx.testing.simulation.layers import layer
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.processes.service import SimulatedService
-from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.world import World
 from raytx.wire.ids import partition_of
 from raytx.wire.messages import Command, CommandBundle, Inquiry, Kind, Reply, Status
 from raytx.wire.records import Staged
+from simulation.engine.layered import SimulatedShard
 from simulation.engine.processes.service_messages import is_abandoned
+
+# This layer uses the methods of another one.
+if TYPE_CHECKING:
+    from simulation.engine.processes.service_messages import CheckedService as SimulatedService
+else:
+    from raytx.testing.simulation.processes.service import SimulatedService
 
 # How long a service waits for the answers to its inquiries about prepared steps.
 INQUIRE_MS_MAX = 2_000
@@ -53,11 +58,13 @@ class PromptService(SimulatedService):
         # then without looking up its owner.
         self._blind_inquiries: dict[int, int] = {}
 
+    @override
     def start_serving(self) -> None:
         self._serving_ms = self.cluster.now_ms
         self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)
         super().start_serving()
 
+    @override
     def commanded(self, bundle: CommandBundle) -> None:
         super().commanded(bundle)
         peer = f"{bundle.sender}/{bundle.incarnation}"
@@ -65,6 +72,7 @@ class PromptService(SimulatedService):
         for command in bundle.commands:
             self._arrived(sender, command)
 
+    @override
     def replied(self, peer: str, reply: Reply) -> None:
         cluster = self.cluster
         sender = self._senders[peer]
@@ -81,6 +89,7 @@ class PromptService(SimulatedService):
     def waits_for_provider(self, step: tuple[str, str]) -> None:
         self._held.pop(step, None)
 
+    @override
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         if method == "owner":
             # Every inquiry begins with this call.

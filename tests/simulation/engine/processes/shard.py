@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 import msgspec
 
@@ -24,6 +24,7 @@ from raytx.wire.log_messages import TakeReply
 from raytx.wire.messages import Inquiry, OutcomeStatus, Reply, Status
 from raytx.wire.records import Decided, Decision, Parked, Record
 from raytx.wire.subflows import RunsAs, runs_as
+from simulation.engine.layered import SimulatedCluster
 from simulation.engine.processes.shortcut import SimulatedShortcut
 
 _TAKEN = msgspec.msgpack.Decoder(TakeReply)
@@ -31,9 +32,12 @@ _TAKEN = msgspec.msgpack.Decoder(TakeReply)
 
 @layer
 class CheckedShard(SimulatedShard):
+    cluster: SimulatedCluster
+
     # When the coordinator has to be woken next, in simulated time.
     _due_ms: float = inf
 
+    @override
     def boot(self) -> None:
         self.partitions = range(
             int(self.role.removeprefix("shard-")), PARTITIONS, self.cluster.shards
@@ -46,13 +50,15 @@ class CheckedShard(SimulatedShard):
         relay = self.actor._relay
         relay._receive = partial(self._receive_own, relay._receive)
         unknown = self.actor._unknown
-        unknown.still_unknown = partial(self._still_unknown, unknown.still_unknown)  # type: ignore[method-assign]
+        unknown.still_unknown = partial(self._still_unknown, unknown.still_unknown)
 
+    @override
     def start_serving(self) -> None:
         # A simulated disaster ends every call of the lost run, so no answer needs to wait for one.
         self.actor._core.lost_calls.call_ms_max = {}
         super().start_serving()
 
+    @override
     def _observe(self, apply: Callable[[Effects], None], effects: Effects) -> None:
         super()._observe(partial(self._check_effects, apply), effects)
 
@@ -74,6 +80,7 @@ class CheckedShard(SimulatedShard):
         """Records that the log has not confirmed."""
         return [*self.appending, *self.actor._appender._queue] if self.serving else ()
 
+    @override
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         coverage = self.cluster.coverage
         is_retry = bool(self.appending)
@@ -102,6 +109,7 @@ class CheckedShard(SimulatedShard):
             }
         return answer
 
+    @override
     def shortcut_to(self, actor: str) -> Shortcut | None:
         # `Options` gets no further fields, so only a subclass has this one.
         if not getattr(self.cluster.options, "shortcuts", False):
@@ -114,10 +122,12 @@ class CheckedShard(SimulatedShard):
             if reply.transaction in held:
                 self.cluster.coverage.answered(held[reply.transaction], reply)
 
+    @override
     def dying(self, _when: str) -> None:
         held = self.open if self.serving else None
         self.cluster.coverage.shard_dying(self.role, self.partitions, held, self.unlogged)
 
+    @override
     def end(self, error: BaseException) -> NoReturn:
         if isinstance(error, SupersededError) and self._owns_all_it_claims():
             text = f"{self.role} exits as superseded, although it owns all its partitions"
@@ -135,6 +145,7 @@ class CheckedShard(SimulatedShard):
             for partition, epoch in self.core.epochs.items()
         )
 
+    @override
     def arrived(self, request: NetworkMessage) -> None:
         coverage = self.cluster.coverage
         if request.method == "exchange":

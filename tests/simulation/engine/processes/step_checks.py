@@ -13,7 +13,7 @@ from functools import partial
 from itertools import islice, product
 from math import inf
 from operator import attrgetter
-from typing import Any
+from typing import Any, override
 
 from raytx.actors.runtime.handler_state.quantities import TooLittle, with_lock
 from raytx.actors.runtime.handler_state.state import State
@@ -27,8 +27,8 @@ from raytx.app_code.cpu_limit import thread_limit
 from raytx.errors import ErrorCode
 from raytx.storage.tables import ALL_ROWS, key_range
 from raytx.testing.simulation.observers.guarantees import Guarantee
-from raytx.testing.simulation.world import World
 from raytx.wire.messages import Command, Kind, Reply
+from simulation.engine.layered import World
 from simulation.engine.observers.footprints import Footprint
 from simulation.engine.observers.needless_waits import WaitCheck
 from simulation.engine.observers.situations import Situation
@@ -206,27 +206,33 @@ class _WatchedState(State):
             ):
                 yield key
 
+    @override
     def __getitem__(self, key: str) -> Any:
         self._read(key)
         return self._state[key]
 
+    @override
     def get(self, key: str, default: Any = None) -> Any:
         self._read(key)
         return self._state.get(key, default)
 
+    @override
     def __contains__(self, key: object) -> bool:
         self._read(key)
         return key in self._state
 
+    @override
     def __setitem__(self, key: str, value: Any) -> None:
         self._state[key] = value
         self._wrote(key)
 
+    @override
     def __delitem__(self, key: str) -> None:
         self._read(key)
         del self._state[key]
         self._wrote(key)
 
+    @override
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         _count(self.takes, key, amount)
         if key in self.takes and isinstance(floor, int | None):
@@ -244,21 +250,26 @@ class _WatchedState(State):
         if lock is not None:
             lock()
 
+    @override
     def add(self, key: str, amount: int) -> None:
         _count(self.adds, key, amount)
         self._state.add(key, amount)
 
+    @override
     def held(self, key: str) -> int:
         return self._state.held(key)
 
+    @override
     def __iter__(self) -> Iterator[str]:
         return (key for key, _ in self._listed(ALL_KEYS, ((key, None) for key in self._state)))
 
+    @override
     def clear(self) -> None:
         self._ranges.append(ALL_KEYS)
         self._footprint.is_unbounded = True
         self._state.clear()
 
+    @override
     def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
         whole = key_range(prefix, after, reverse=reverse)
         items = self._state.scan(prefix, after, limit, reverse=reverse)

@@ -69,7 +69,8 @@ class Mail(Service):
         return request
 
 
-till, beds, door, mail = services = [Till(), Beds(), Door(), Mail()]
+till, beds, door, mail = Till(), Beds(), Door(), Mail()
+services = [till, beds, door, mail]
 review = Event("review", Verdict)
 
 

@@ -15,7 +15,7 @@ from raytx.application.app import App, load_app
 from raytx.definitions.settings import Settings
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import check_app, next_requests
-from raytx.deploy.supervisor.deployment import Supervision, new_record
+from raytx.deploy.launch import Supervision, new_record
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.core.effects import Effects
 from raytx.storage.engines import place_at

@@ -1,6 +1,7 @@
 """The service actor without Ray, and messages for it."""
 
 import asyncio
+from typing import override
 
 import msgspec
 import pytest
@@ -136,6 +137,7 @@ class Owner:
 class OneLoop(ServiceProcess):
     """Runs external calls on the test's event loop, which also opens their gate."""
 
+    @override
     def make_call_thread(self, service: str) -> CallThread:
         return CallsOnSameLoop()
 

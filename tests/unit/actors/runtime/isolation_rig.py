@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import override
 
 import msgspec
 import pytest
@@ -46,7 +47,7 @@ class IsolationRig(ServiceProcess):
         self.overdue = []
         self.wall_ms = lambda: self.now_ms
         self.monotonic_s = lambda: asyncio.get_running_loop().time() + self.skipped_s
-        self.actor = None
+        self.actor: ServiceActor | None = None
 
     async def start(self, in_doubt_after_ms: int = 60_000) -> IsolationRig:
         if self.actor is not None:
@@ -62,13 +63,17 @@ class IsolationRig(ServiceProcess):
         await self.actor._opened.wait()
         return self
 
+    @override
     def configure_logging(self, *_) -> None: ...
 
+    @override
     def open_quarantine(self, *_) -> None: ...
 
+    @override
     def load_service(self, _):
         return self.service
 
+    @override
     def open_store(self, *_):
         return Store(MemoryServiceTables(self.journal))
 

@@ -45,7 +45,7 @@ def store(path):
     opened.close()
 
 
-def put(store, rows, values=None, epochs=None, retention=None):
+def put(store: Store, rows, values=None, epochs=None, retention=None):
     store.begin()
     rows = {(row.transaction, row.step): row for row in rows}
     if retention is not None:
@@ -54,11 +54,11 @@ def put(store, rows, values=None, epochs=None, retention=None):
     store.commit(rows, values or {})
 
 
-def purging(store, retention, rounds=1):
+def purging(store: Store, retention, rounds=1):
     """Run empty rounds."""
     for _ in range(rounds):
         store.begin()
         store.retain(retention)
         store.write({}, {}, {}, {})
         store.commit({}, {})
-    return {txn for (txn,) in store.tables.database.connection.execute("SELECT txn FROM ledger")}
+    return {txn for (txn,) in store.tables.database.connection.execute("SELECT txn FROM ledger")}  # type: ignore[attr-defined]

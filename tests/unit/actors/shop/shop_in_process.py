@@ -139,7 +139,7 @@ class Shop:
     def close(self) -> None:
         if not self._closed:
             for owned in (self.log, *self.stores.values()):
-                owned.close()
+                owned.close()  # type: ignore[attr-defined]
         self._closed = True
 
 

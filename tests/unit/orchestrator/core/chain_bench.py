@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import cast
 
 from msgspec.structs import replace
 from pydantic import BaseModel
@@ -25,7 +26,7 @@ from raytx.storage.memory.log_tables import MemoryLogTables
 from raytx.wire.ids import PARTITIONS, partition_of
 from raytx.wire.log_messages import AppendRequest, EpochRecord, RedoRequest, TakeRequest
 from raytx.wire.messages import ActKind, ActRequest, Command, OutcomeStatus, Reply, SubmitRequest
-from raytx.wire.records import Decided
+from raytx.wire.records import Begun, Decided
 from unit.actors.scripted_services import NOW_MS, Script, Seen, Vault
 
 
@@ -183,7 +184,8 @@ class ChainBench:
             for key, steps in programs.items()
         ]
         effects = self.core.submit(requests, self.now_ms)
-        self.ids |= {record.key: record.transaction for record in effects.records}
+        begun = cast(list[Begun], effects.records)
+        self.ids |= {record.key: record.transaction for record in begun}
         self.run(effects)
 
     def hold(self, key: str, step: str) -> None:

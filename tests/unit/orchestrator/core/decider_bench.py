@@ -1,10 +1,12 @@
 """A flow that calls a provider and a database that commits last, whose answers a test gives."""
 
+from typing import override
+
 import msgspec
 from psycopg import Connection
 
 from raytx import DatabaseService
-from raytx.wire.messages import Kind, Status
+from raytx.wire.messages import Command, Kind, Status
 from raytx.wire.records import Decided
 from raytx.wire.step_names import StepKind
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of, stock, take
@@ -58,14 +60,16 @@ class DeciderBench(FlowBench):
     def finishes(self):
         return [(one.kind.name, one.step) for one in self.sent if one.kind is not Kind.PREPARE]
 
-    def _is_silent(self, command):
+    @override
+    def _is_silent(self, command: Command):
         return (
             command.has_decision
             or command.step_kind is StepKind.FENCE_OFF
             or super()._is_silent(command)
         )
 
-    def _serve(self, command):
+    @override
+    def _serve(self, command: Command):
         if command.step_kind is StepKind.RECEIPT:
             return _reply(command, Status.YES, result=msgspec.msgpack.encode(self.receipt))
         return super()._serve(command)

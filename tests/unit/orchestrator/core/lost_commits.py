@@ -1,5 +1,7 @@
 """Makes the log of a `FlowBench` believe that it has been restored from a backup."""
 
+from typing import cast
+
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.storage.memory.journal import Journal
 from raytx.storage.memory.log_tables import MemoryLogTables
@@ -8,7 +10,8 @@ from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench
 
 def lose_commits(bench: FlowBench, days_ago: int = 0) -> FlowBench:
     bench.now_ms += 1_000
-    tables = MemoryLogTables(Journal("log", bench.log.tables._journal.entries), "run")
+    journal = cast(MemoryLogTables, bench.log.tables)._journal
+    tables = MemoryLogTables(Journal("log", journal.entries), "run")
     tables.loss_epoch = max(bench.core.epochs.values()) + 1
     tables.loss_ms = bench.now_ms
     bench.now_ms += days_ago * DAY_MS

@@ -12,7 +12,15 @@ from raytx.orchestrator.core.recovery.recovery import INTERVAL_MS
 from raytx.wire.ids import make_id
 from raytx.wire.log_messages import AppendResult, AppendStatus
 from raytx.wire.messages import Command, Kind, Reply, Status
-from raytx.wire.records import Begun, Decided, Decision, Ended, StoredTransaction, TransactionState
+from raytx.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    Ended,
+    Record,
+    StoredTransaction,
+    TransactionState,
+)
 
 NOW_MS = 1_000_000
 DURATION_MS = 30_000
@@ -95,7 +103,7 @@ class RecoveryBench:
         )
         self.pending.include(self.core.tick(self.now_ms))
 
-    def store(self, record) -> AppendResult:
+    def store(self, record: Record) -> AppendResult:
         if isinstance(record, Decided):
             return AppendResult(
                 AppendStatus.STORED, self.decided.setdefault(record.transaction, record)

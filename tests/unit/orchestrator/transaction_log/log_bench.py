@@ -86,7 +86,7 @@ class Log:
         )
 
     def append(self, *records: Record, now_ms: int = NOW, **where: object) -> list[AppendResult]:
-        (reply,) = self.store.append([self.request(*records, **where)], now_ms)  # type: ignore[arg-type]
+        (reply,) = self.store.append([self.request(*records, **where)], now_ms)
         return reply.results
 
     def begin(self, key: str, at_ms: int = NOW) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
@@ -241,7 +241,7 @@ class FlowBench:
         self.run(self.core.receive([_reply(command, status, **fields)], self.now_ms))
 
     def stored(self, key: str = "k") -> StoredTransaction | None:
-        return self.log.tables.contents.by_key(key)
+        return cast(MemoryLogTables, self.log.tables).contents.by_key(key)
 
     def id(self, key: str = "k") -> str:
         return self.stored(key).begun.transaction
@@ -278,7 +278,7 @@ class FlowBench:
                     self.spans.received(replies)
                 waiting.append(core.receive(replies, now_ms))
             for lookup in effects.lookups:
-                contents = self.log.tables.contents
+                contents = cast(MemoryLogTables, self.log.tables).contents
                 stored = contents.transactions.get(lookup.transaction) or self.stored(lookup.key)
                 if lookup.is_brief and stored and stored.flow:
                     stored = replace(stored, flow=FlowRecords(wake_ms=stored.flow.wake_ms))

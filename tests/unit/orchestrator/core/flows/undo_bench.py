@@ -1,6 +1,8 @@
 """A `FlowBench` whose rollbacks only the test answers."""
 
-from raytx.wire.messages import Kind, Status
+from typing import override
+
+from raytx.wire.messages import Command, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import FlowBench
 
 
@@ -39,7 +41,8 @@ class UndoBench(FlowBench):
     def recorded_waits(self):
         return {wait.step: wait.message for wait in self.stored().waits}
 
-    def _is_silent(self, command):
+    @override
+    def _is_silent(self, command: Command):
         if command.kind is Kind.ROLLBACK and not command.execution:
             return command.step not in self._acknowledged
         return super()._is_silent(command)
