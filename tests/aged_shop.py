@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Final, Self
+from typing import Final, Self, override
 from unittest.mock import patch
 
 import msgspec
@@ -71,6 +71,7 @@ class ShopServer(PostgresServer):
     def __init__(self, folder: Path) -> None:
         super().__init__(str(folder / "server"), **FOR_SERVICES)
 
+    @override
     def __enter__(self) -> Self:
         if self._data.exists():
             self.start()
@@ -79,9 +80,11 @@ class ShopServer(PostgresServer):
             self.sql("CREATE TABLE entries (number bigint PRIMARY KEY)")
         return self
 
+    @override
     def __exit__(self, *_: object) -> None:
         self._run("pg_ctl", "-m", "fast", "-w", "stop")
 
+    @override
     def _make_directory(self, scratch: str) -> Path:
         Path(scratch).mkdir(parents=True, exist_ok=True)
         return Path(scratch)

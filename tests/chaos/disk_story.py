@@ -126,8 +126,8 @@ def log_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
                 records=[EpochRecord(1, record) for record in group(now_ms)],
             )
             script.append(
-                lambda store, request=request, now_ms=now_ms: store.append([request], now_ms)
-            )  # type: ignore[misc]
+                lambda store, request=request, now_ms=now_ms: store.append([request], now_ms)  # type: ignore[misc]
+            )
     return Story(
         LOG,
         lambda disk: with_frequent_checkpoints(open_log(disk, 2 * HOUR_MS, reserved)),
