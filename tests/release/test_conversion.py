@@ -21,6 +21,8 @@ from raytx.wire.runs import of_fence
 from release import reading
 from release.postgres_dumps import restore
 
+pytestmark = pytest.mark.gate_on_postgres
+
 # One data directory of each format that can be copied.
 SAMPLES = (
     *("agency", "theatre", "ferry", "choir", "regatta", "orchard", "magazine", "outfitter"),

@@ -15,6 +15,8 @@ from raytx.storage.migrations.formats import DIRECTORY_FORMATS, POSTGRES_FORMATS
 from release import reading
 from release.postgres_dumps import restore
 
+pytestmark = pytest.mark.gate_on_postgres
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -5,10 +5,14 @@ from io import BytesIO
 from pathlib import Path
 from zipfile import ZipFile
 
+import pytest
+
 from raytx.deploy.code_copy import CodeCopier, entries_of, fetch_code, pack_code
 from raytx.deploy.processes.ray_worker import HEAD_PREFIX
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.storage.engines import place_at
+
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def test_only_the_files_of_a_killed_replica_are_removed(tmp_path):

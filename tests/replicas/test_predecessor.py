@@ -21,6 +21,8 @@ from raytx.storage.postgres.reader_pool import Reader
 from raytx.storage.postgres.session_marks import OwnMark, mark_of
 from raytx.testing.postgres_server import PostgresServer
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 class Store(DatabaseService):
     name = "store"

@@ -49,7 +49,7 @@ from raytx.testing.postgres_server import PostgresServer
 from raytx.wire.ids import make_id
 from raytx.wire.messages import first_execution
 
-pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level]
+pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level, pytest.mark.gate_on_postgres]
 CAPTURED = ["prepare card", "commit card"]
 
 

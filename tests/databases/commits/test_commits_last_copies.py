@@ -2,6 +2,7 @@
 
 from contextlib import closing
 
+import pytest
 from typer.testing import CliRunner
 
 from databases.deciders import in_doubt
@@ -12,6 +13,8 @@ from raytx.cli.main import cli
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.storage.engines import place_at
 from raytx.storage.migrations.formats import data_version
+
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def format_of(data):

@@ -14,6 +14,8 @@ from raytx.deploy.databases.open_votes import live_reports
 from raytx.lending.loan import LOAN
 from raytx.storage.engines import place_at
 
+pytestmark = pytest.mark.gate_on_postgres
+
 TABLES = """
 CREATE TABLE visits (number serial);
 CREATE TABLE tags (name text PRIMARY KEY CHECK (name <> ''));

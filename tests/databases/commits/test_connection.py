@@ -16,6 +16,8 @@ from raytx.storage.app_sql import Timeouts
 from raytx.storage.place import Loss
 from raytx.wire.ids import make_id, oldest_id
 
+pytestmark = pytest.mark.gate_on_postgres
+
 HOUR_MS = 3_600_000
 VOTE = ExecutionId(make_id(1, 0, 1, 1), 1)
 RECEIPT = Receipt("order", *VOTE, 1, b"")

@@ -7,7 +7,7 @@ from polling import WAIT_S
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
 
-pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level]
+pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level, pytest.mark.gate_on_postgres]
 
 
 def test_only_the_guilty_step_is_refused(rig, monkeypatch):

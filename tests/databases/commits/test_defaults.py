@@ -38,6 +38,8 @@ from raytx.storage.engines import place_at
 from raytx.testing import with_fakes
 from raytx.testing.postgres_server import PostgresServer
 
+pytestmark = pytest.mark.gate_on_postgres
+
 TABLES = """
 CREATE TABLE purses (id int PRIMARY KEY, cents int NOT NULL);
 INSERT INTO purses SELECT generate_series(0, 31), 3000;

@@ -8,6 +8,8 @@ from needs import on_postgres
 from raytx.actors.runtime.databases.mysql import errors as of_mysql
 from raytx.actors.runtime.databases.postgres import errors as of_postgres
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.mark.parametrize(
     ("fixture", "table", "code"),

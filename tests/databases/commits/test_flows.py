@@ -9,7 +9,7 @@ from databases.banks import ONCE, sql, transfer
 from polling import WAIT_S, until
 from raytx import DefiniteError, StepError
 
-pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level]
+pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level, pytest.mark.gate_on_postgres]
 
 
 def test_both_databases_commit_or_neither(rig):

@@ -10,6 +10,8 @@ from databases.banks import ONCE, Bank, sql, transfer
 from polling import WAIT_S
 from raytx import DefiniteError
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 def log_in(rig, role: str, options: str) -> str:
     sql(rig.urls[0], f"CREATE ROLE {role} LOGIN {options}")

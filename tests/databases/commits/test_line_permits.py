@@ -14,6 +14,8 @@ from raytx.values.codec import encode_plain
 from raytx.wire.ids import make_id
 from raytx.wire.messages import Command, Kind
 
+pytestmark = pytest.mark.gate_on_postgres
+
 FIRST, SECOND = (make_id(number, 0, 0, 0) for number in (1, 2))
 
 

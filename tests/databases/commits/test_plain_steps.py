@@ -29,6 +29,8 @@ from raytx import (
 from raytx.actors.runtime.queries.query_steps import FAKES_DATABASE
 from raytx.values.codec import codec_of
 
+pytestmark = pytest.mark.gate_on_postgres
+
 BALANCE = "SELECT balance FROM accounts WHERE id = 0"
 GO = Event("go", None)
 A_DAY = timedelta(days=1)

@@ -1,9 +1,13 @@
 """A shard repeats a decision whose acknowledgement is late. The server must see no error."""
 
+import pytest
+
 from databases.banks import transfer
 from polling import until
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def test_a_repeated_commit_is_answered_from_its_receipt(rig, monkeypatch):

@@ -15,6 +15,8 @@ from databases import checkout_under_kills as program
 from databases.banks import Script, new_database, sql
 from polling import WAIT_S, until
 
+pytestmark = pytest.mark.gate_on_postgres
+
 ORDERS = int(os.environ.get("RERUN_ORDERS", "24"))
 KILLS = int(os.environ.get("RERUN_KILLS", "1"))
 

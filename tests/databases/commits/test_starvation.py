@@ -15,6 +15,8 @@ from polling import WAIT_S, until
 from raytx import connect
 from raytx.shared_policy.services import LOST_RUNS_TO_ALONE
 
+pytestmark = pytest.mark.gate_on_postgres
+
 ON_RAY = pytest.param(False, marks=pytest.mark.needs_ray, id="on Ray")
 
 

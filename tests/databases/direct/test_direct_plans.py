@@ -12,6 +12,8 @@ from databases.stacks import new_engine
 from postgres_storage.pgbouncer import pgbouncer
 from raytx import DatabaseService
 
+pytestmark = pytest.mark.gate_on_postgres
+
 NOTE_UPDATES = """CREATE TABLE seen (level text);
 CREATE FUNCTION see() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     INSERT INTO seen VALUES (current_setting('transaction_isolation')); RETURN NULL;

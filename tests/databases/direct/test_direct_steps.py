@@ -15,7 +15,7 @@ from raytx.actors.runtime.steps import ledger
 from raytx.testing.postgres_server import PostgresServer
 from raytx.wire.messages import Kind, Status
 
-pytestmark = pytest.mark.each_dialect
+pytestmark = [pytest.mark.each_dialect, pytest.mark.gate_on_postgres]
 
 
 async def order(tx):

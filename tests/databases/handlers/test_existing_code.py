@@ -15,6 +15,8 @@ from sqlalchemy.util import await_only
 
 from databases.stacks import DRIVERS, Note, Plain, new_engine, service_on, without_raytx
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 def add(engine, name):
     with Session(engine) as session, session.begin():

@@ -2,11 +2,14 @@
 
 import re
 
+import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from databases.stacks import Note, Orm
 from hazard_modes import check_refusal
+
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def add(session, name):

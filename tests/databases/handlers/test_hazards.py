@@ -24,7 +24,10 @@ from raytx.hazards.rules import hazard_in
 from raytx.lending.reads import stale_reads
 from raytx_web import after_commit
 
-pytestmark = pytest.mark.parametrize("mode", HazardMode, ids=lambda mode: mode.name)
+pytestmark = [
+    pytest.mark.parametrize("mode", HazardMode, ids=lambda mode: mode.name),
+    pytest.mark.gate_on_postgres,
+]
 HERE = "test_hazards.py, line"
 ADD = "INSERT INTO notes VALUES ('a')"
 COUNT = "SELECT count(*) FROM notes"

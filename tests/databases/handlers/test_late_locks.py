@@ -11,6 +11,8 @@ from hazard_modes import check_refusal
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.hazards.rules import HazardRules
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 class Unreadable(composed.Composable):
     def as_bytes(self, context=None):

@@ -14,6 +14,8 @@ from databases.stacks import AsyncOrm, Note, new_engine, service_on
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.concurrency import mutex
 
+pytestmark = pytest.mark.gate_on_postgres
+
 LOCK = text("SELECT balance FROM purses FOR UPDATE")
 UPDATE = text("UPDATE purses SET balance = :new")
 

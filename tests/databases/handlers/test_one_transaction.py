@@ -21,6 +21,8 @@ from raytx import Abort, DjangoService, Refused
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.concurrency import mutex
 
+pytestmark = pytest.mark.gate_on_postgres
+
 NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))".format
 TENANT = "SET LOCAL my.tenant = 'X'"
 CHILD = "INSERT INTO notes VALUES ('child', 'parent')"

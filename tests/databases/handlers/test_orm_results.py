@@ -9,6 +9,8 @@ from sqlalchemy.orm import Session, registry, relationship
 from databases.banks import ONCE
 from raytx import DatabaseService
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @dataclass
 class Entry:

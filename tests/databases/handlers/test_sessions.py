@@ -23,6 +23,8 @@ from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.link import PsycopgLink
 from raytx.lending.savepoints.constraints import checks_by_name
 
+pytestmark = pytest.mark.gate_on_postgres
+
 LEDGER = """CREATE TABLE ledger (tenant text, amount int);
 CREATE FUNCTION check_sum() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     ASSERT (SELECT coalesce(sum(amount), 0) = 0 FROM ledger

@@ -1,8 +1,11 @@
 """SQLAlchemy's `URL` object reaches the same database as it does in an engine."""
 
+import pytest
 from sqlalchemy import make_url
 
 from databases.banks import Bank
+
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def test_an_option_may_contain_a_space(rig):

@@ -24,6 +24,8 @@ from raytx import DjangoService
 from raytx.actors.runtime.databases.protocol.jobs import Answer, FailureCause
 from raytx.lending.app_errors import HazardError
 
+pytestmark = pytest.mark.gate_on_postgres
+
 NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))".format
 TENANT = "SET LOCAL my.tenant = '{}'".format
 COPIES = """CREATE TABLE orders (id text);

@@ -43,6 +43,8 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.transaction_log import store
 from raytx.storage.restores import ROLLBACK_NOTES_MS
 
+pytestmark = pytest.mark.gate_on_postgres
+
 HOUR_MS = 3_600_000
 FORGOTTEN = "E_KEY_FORGOTTEN"
 RELEASE = "raytx retry --rollbacks-of cards --not-served"

@@ -21,6 +21,8 @@ from raytx.storage.engines import place_at
 from signals import send_signal
 from stored_data.erasing import places_of
 
+pytestmark = pytest.mark.gate_on_postgres
+
 KEY = "by_reference/sdk_thread"
 GUEST = "ann@example.org"
 DAY_MS = 86_400_000

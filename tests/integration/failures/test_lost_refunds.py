@@ -34,6 +34,8 @@ from raytx.cli.main import cli
 from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import find_programs
 
+pytestmark = pytest.mark.gate_on_postgres
+
 HOUR_MS = 3_600_000
 NOT_SERVED = "raytx retry o1 --not-served"
 NOTHING_LOST = "raytx reconcile --nothing-lost --yes"

@@ -8,6 +8,8 @@ from integration.recovery_rig import await_committed, await_parked, recovery  # 
 from polling import WAIT_S, until
 from raytx import TransactionQuery
 
+pytestmark = pytest.mark.gate_on_postgres
+
 # ruff: noqa: F811 - the tests take the fixtures
 
 ON_SQLITE = pytest.mark.parametrize("billing", ["sqlite"], indirect=True)

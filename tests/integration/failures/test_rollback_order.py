@@ -16,7 +16,7 @@ from signals import send_signal
 APP = "integration.rental_app:app"
 WAITS = "its rollback waits for that of step machine at cloud, which "
 
-pytestmark = pytest.mark.parametrize("set_up", SET_UPS[:2])
+pytestmark = [pytest.mark.parametrize("set_up", SET_UPS[:2]), pytest.mark.gate_on_postgres]
 
 
 def run(client, command):

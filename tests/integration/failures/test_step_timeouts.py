@@ -7,6 +7,8 @@ from integration.set_ups import SET_UPS, deployed
 from polling import WAIT_S, until
 from raytx import TransactionQuery
 
+pytestmark = pytest.mark.gate_on_postgres
+
 OUTAGES = ["garage.car", "garage.van", "http_429.car", "http_500.car"]
 BUG = "garage.bus"
 

@@ -16,6 +16,8 @@ from raytx.definitions.settings import Transport
 from raytx.deploy.connection.rehearsal import count_strikes, end_fault, start_fault
 from raytx.wire.timed_faults import FaultKind, TimedFault
 
+pytestmark = pytest.mark.gate_on_postgres
+
 LONG_MS = WAIT_S * 1_000
 ACTORS = ["log", "shard-0", "service-payment"]
 

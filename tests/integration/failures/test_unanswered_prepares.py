@@ -11,6 +11,8 @@ from integration.set_ups import SET_UPS, deployed
 from polling import WAIT_S, until
 from signals import send_signal
 
+pytestmark = pytest.mark.gate_on_postgres
+
 KINDS = ["prepare", "commit", "perform"]
 LATE_WAYS = ["thread", "anyio", "sdk_thread", "subprocess"]
 

@@ -13,6 +13,8 @@ from integration.set_ups import SET_UPS, deployed
 from polling import WAIT_S, until
 from raytx import Settings, TransactionQuery
 
+pytestmark = pytest.mark.gate_on_postgres
+
 APP = "integration.outage_app:app"
 SERVICES = ["declaring", "silent"]
 # An open breaker would refuse an order before its handler is called.

@@ -15,6 +15,8 @@ from raytx import Settings, connect
 from raytx.loadgen import run_load
 from raytx.wire.statuses import read_statuses
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.mark.needs_ray
 def test_the_shop_on_ray_keeps_its_books_through_every_kind_of_fault(tmp_path):

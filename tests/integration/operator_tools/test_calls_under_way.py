@@ -14,6 +14,8 @@ from polling import WAIT_S, until
 from raytx import Operator
 from signals import send_signal
 
+pytestmark = pytest.mark.gate_on_postgres
+
 FORGOTTEN = "E_KEY_FORGOTTEN"
 UNDER_WAY = "E_CALL_UNDER_WAY"
 PAID = """--result '{"transfer": "t1", "cents": 900}'"""

@@ -2,9 +2,13 @@
 
 import json
 
+import pytest
+
 from integration.load_command import raytx
 from polling import WAIT_S
 from raytx import connect
+
+pytestmark = pytest.mark.gate_on_postgres
 
 APP = """
 import os

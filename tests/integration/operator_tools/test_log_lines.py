@@ -17,6 +17,8 @@ from raytx.actors.runtime import service_traffic
 from raytx.storage.engines import place_at
 from raytx.telemetry import traffic_log
 
+pytestmark = pytest.mark.gate_on_postgres
+
 APP = "integration.talkative_app:app"
 SHOPS = ["raytx.actors.shop:app", "raytx.actors.shop.saga:app"]
 CUSTOMERS = ("regular", "latecomer")

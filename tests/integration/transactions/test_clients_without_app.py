@@ -34,6 +34,8 @@ from raytx.deploy.input_rules import input_rules_of
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.transaction_log.reader import LogReader
 
+pytestmark = pytest.mark.gate_on_postgres
+
 APP = "integration.invoices_app:app"
 BATCH_APP = "integration.batch_app:app"
 ANN = {"customerId": "Ann"}

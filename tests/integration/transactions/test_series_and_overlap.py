@@ -12,6 +12,8 @@ from polling import WAIT_S, until
 from raytx import Operator, Settings, connect
 from release.reading import raytx
 
+pytestmark = pytest.mark.gate_on_postgres
+
 SETTINGS = Settings(shards=2)
 SCHEDULED = "integration.magazine_app:scheduled_app"
 

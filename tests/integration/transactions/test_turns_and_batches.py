@@ -11,6 +11,8 @@ from polling import WAIT_S, until
 from raytx import DefiniteError, Settings, TransactionQuery
 from raytx.cli.main import cli
 
+pytestmark = pytest.mark.gate_on_postgres
+
 APP = "integration.tours_app:app"
 
 

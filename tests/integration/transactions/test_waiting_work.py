@@ -15,6 +15,8 @@ from polling import WAIT_S, until
 from raytx import App, DefiniteError, Operator, connect
 from unit.serve.api import caller
 
+pytestmark = pytest.mark.gate_on_postgres
+
 # ruff: noqa: F811 - the tests take the fixture
 
 ANN = Bill(what="ann")

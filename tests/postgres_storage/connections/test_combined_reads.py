@@ -18,6 +18,8 @@ from raytx.storage.tables import SqlQuery
 from raytx.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture
 def place(postgres_url):

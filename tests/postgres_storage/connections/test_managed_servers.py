@@ -16,6 +16,8 @@ from raytx.doctor.database import examine_database
 from raytx.storage.postgres.reader_pool import borrowed
 from raytx.testing import SqlServiceBench
 
+pytestmark = pytest.mark.gate_on_postgres
+
 REFUSED = """
 ALTER FUNCTION pg_catalog.{name}() RENAME TO original_{name};
 CREATE FUNCTION pg_catalog.{name}() RETURNS pg_lsn LANGUAGE plpgsql AS

@@ -20,6 +20,8 @@ from raytx.storage.postgres.histories import enter_history
 from raytx.storage.postgres.reader_pool import borrowed
 from raytx.storage.postgres.url import has_password
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture(autouse=True)
 def _environment():

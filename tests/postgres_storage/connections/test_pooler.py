@@ -18,6 +18,8 @@ from raytx.doctor.database import examine_database
 from raytx.storage.engines import place_at
 from raytx.testing import SqlServiceBench
 
+pytestmark = pytest.mark.gate_on_postgres
+
 REFUSAL = "PgBouncer with pool_mode = transaction"
 SESSION = """
 SELECT pg_backend_pid(), array(SELECT name FROM pg_prepared_statements),

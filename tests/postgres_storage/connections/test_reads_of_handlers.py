@@ -11,6 +11,8 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.storage.engines import place_at
 from raytx.values.codec import encode_plain
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture
 def store(postgres_url):

@@ -24,6 +24,8 @@ from raytx.wire.log_messages import LoadRequest
 from raytx.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 class Order(BaseModel):
     seat: int

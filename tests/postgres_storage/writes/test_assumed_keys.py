@@ -16,6 +16,8 @@ from raytx.storage.tables import SupersededError
 from raytx.wire.records import Decided, Ended
 from unit.orchestrator.transaction_log.log_bench import COMMIT, NOW, begun, statuses
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture
 def proxy(postgres):

@@ -1,6 +1,10 @@
 """Large values are compressed with LZ4, whatever the server's default is."""
 
+import pytest
+
 from postgres_storage.owners import Service, Stores
+
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def test_a_long_request_is_compressed_with_lz4(postgres):

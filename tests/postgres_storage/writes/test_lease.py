@@ -30,6 +30,8 @@ from raytx.storage.processes import ProcessId, this_process
 from raytx.storage.tables import SupersededError
 from raytx.wire.address import ActorAddress
 
+pytestmark = pytest.mark.gate_on_postgres
+
 ELSEWHERE = ProcessId("another boot", "pid:[1]", pid=7, started=1)
 RECORD = DeploymentRecord(
     schema=1,

@@ -9,6 +9,8 @@ from unit.actors.runtime.locking import locking_stories
 from unit.actors.runtime.locking.locking_rig import LockingRig
 from unit.actors.scripted_services import commit, rollback
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture
 def rig(postgres):

@@ -22,6 +22,8 @@ from raytx.wire.messages import FlowWait
 from raytx.wire.records import Begun, Staged, Woken
 from unit.orchestrator.transaction_log.log_bench import DAY
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 def begin(log: Log, key: str) -> None:
     txn = make_id(NOW, PARTITION, log.epoch, 0)

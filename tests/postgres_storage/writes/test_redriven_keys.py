@@ -2,6 +2,7 @@
 
 from contextlib import closing
 
+import pytest
 from msgspec.structs import replace
 
 from postgres_storage.log_of_both_engines import log  # noqa: F401 - a fixture
@@ -9,6 +10,8 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.wire.messages import ActKind, Redrive
 from raytx.wire.records import Act, Begun, Decided, Decision, Ended, Parked, Resolved, Signalled
 from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, only, statuses
+
+pytestmark = pytest.mark.gate_on_postgres
 
 # ruff: noqa: F811 - the fixture
 

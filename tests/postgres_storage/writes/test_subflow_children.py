@@ -15,6 +15,8 @@ from raytx.wire.records import Begun, Decided, Ended, LoggedStep, Staged
 from raytx.wire.subflows import PARENT_LABEL
 from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, statuses
 
+pytestmark = pytest.mark.gate_on_postgres
+
 # ruff: noqa: F811 - the fixture
 
 

@@ -12,6 +12,8 @@ from raytx.storage.engines import place_at
 from raytx.storage.tables import SupersededError
 from unit.actors.runtime.actor_rig import OneLoop, P, message, purse, rig_of  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.mark.parametrize("operation", ["lend", "slow"])
 async def test_a_superseded_service_does_not_send_its_queued_external_calls(

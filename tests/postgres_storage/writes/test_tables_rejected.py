@@ -13,6 +13,8 @@ from raytx.cli.main import cli
 from raytx.errors import DefiniteError
 from raytx.storage.postgres import tables
 
+pytestmark = pytest.mark.gate_on_postgres
+
 ALLOW = "DROP FUNCTION forbid CASCADE"
 
 

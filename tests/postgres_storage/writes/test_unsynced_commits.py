@@ -9,6 +9,8 @@ from raytx.storage.postgres.tables import PostgresTables
 from raytx.storage.tables import ServiceChanges, SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture(scope="module")
 def server(postgres_installed):

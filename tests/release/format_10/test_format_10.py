@@ -20,6 +20,8 @@ from release import regatta
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):

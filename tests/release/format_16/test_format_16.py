@@ -16,6 +16,8 @@ from release.postgres_dumps import restore
 from release.reading import raytx, unpack
 from release.sample_date import running_at_its_date, was_woken_by_event
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture(params=["directory", on_postgres("dump")])
 def data(request, tmp_path: Path):

@@ -14,6 +14,8 @@ from release import invoicing
 from release.postgres_dumps import restore
 from release.reading import changes, raytx, unpack
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture(params=[16, 18, on_postgres(19)])
 def sample(request, tmp_path: Path):

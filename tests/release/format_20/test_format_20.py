@@ -14,6 +14,8 @@ from release import declared_invoicing
 from release.postgres_dumps import restore
 from release.reading import changes, raytx, unpack
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture(params=[20, on_postgres(21)])
 def sample(request, tmp_path: Path):

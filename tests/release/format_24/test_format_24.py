@@ -15,6 +15,8 @@ from release import cafeteria, dispensary, swapping
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture
 def sample(request, tmp_path: Path):

@@ -14,6 +14,8 @@ from release import bakery
 from release.postgres_dumps import load, restore
 from release.reading import raytx, unpack
 
+pytestmark = pytest.mark.gate_on_postgres
+
 FOLDER = Path(__file__).parent
 
 

@@ -16,6 +16,8 @@ from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date
 
+pytestmark = pytest.mark.gate_on_postgres
+
 
 @pytest.fixture(params=[28, on_postgres(29)])
 def folder(request) -> Path:

@@ -18,6 +18,8 @@ from release.reading import folder, raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date
 from dataclasses import replace
 
+pytestmark = pytest.mark.gate_on_postgres
+
 FORMATS = {"early_hangar": 30, "sql_early_hangar": 31, "hangar": 32, "sql_hangar": 33}
 PILOTS = {"asleep", "delayed", "saga"}
 

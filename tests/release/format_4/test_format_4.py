@@ -21,6 +21,8 @@ from release.reading import raytx, unpack, wait_until_ended
 from release.sample_date import running_at_its_date, was_woken_by_event
 from release.theatre import Approval, Booking, Ticket, approval, book
 
+pytestmark = pytest.mark.gate_on_postgres
+
 STATES = {"plain": "committed", "refused": "aborted", "approved": "committed", "asleep": "preparing", "locked": "committing"}
 
 

@@ -10,7 +10,7 @@ from integration.user_programs import run
 from manual import EXAMPLES, OUTPUTS, ROOT, block_with, blocks, write_examples
 from raytx.testing.postgres_server import PostgresServer
 
-pytestmark = pytest.mark.usefixtures("postgres_installed")
+pytestmark = [pytest.mark.usefixtures("postgres_installed"), pytest.mark.gate_on_postgres]
 README = (ROOT / "README.md").read_text()
 FRONT_PAGE = (ROOT / "docs/index.md").read_text()
 PROVIDER = """

@@ -2,10 +2,14 @@
 
 import os
 
+import pytest
+
 from manual import ROOT, TUTORIAL, blocks
 from manual_reader import Reader
 from manual_shell import Shell
 from raytx.testing.postgres_server import PostgresServer
+
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def test_the_page_shows_the_files_of_its_project():

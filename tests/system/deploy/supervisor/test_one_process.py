@@ -14,6 +14,8 @@ from raytx.storage.engines import place_at
 from signals import send_signal
 from system.deploy.supervisor.one_process_rig import raytx
 
+pytestmark = pytest.mark.gate_on_postgres
+
 APP = Path(__file__).with_name("one_process_app.py")
 REPLICA = ("--listen", "127.0.0.1:0")
 
