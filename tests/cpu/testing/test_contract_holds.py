@@ -90,7 +90,7 @@ async def breaks_in_its_fallback(tx: Tx, order: Order) -> None:
     ],
 )
 def test_the_check_passes_with_a_note_for_each_trap(run, expected) -> None:
-    reports = check_app(app_of(run), cases=2)
+    reports = check_app(app_of(run), examples=4, cases=2)
     assert all(report.ok for report in reports), "\n".join(map(str, reports))
     notes = [note for one in reports for note in one.notes if "example" not in note]
     notes = [note for note in notes if "hash seeds" not in note]
@@ -98,7 +98,7 @@ def test_the_check_passes_with_a_note_for_each_trap(run, expected) -> None:
 
 
 def test_the_check_takes_the_fallback_of_a_locking_step() -> None:
-    *_, report = check_app(app_of(breaks_in_its_fallback), cases=2)
+    *_, report = check_app(app_of(breaks_in_its_fallback), examples=4, cases=2)
     assert "KeyError" in report.findings[0].told
 
 

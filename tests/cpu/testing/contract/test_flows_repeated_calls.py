@@ -36,5 +36,6 @@ def test_only_a_loop_over_alternatives_without_an_attempt_is_noted(has_attempt, 
         events=[VERIFIED],
         example=lambda _: cards,
     )
-    notes = [note for one in check_app(App(services=services, flows=[flow])) for note in one.notes]
+    reports = check_app(App(services=services, flows=[flow]), examples=2, cases=0)
+    notes = [note for report in reports for note in report.notes]
     assert any("tx.attempt" in note for note in notes) is is_noted

@@ -107,7 +107,7 @@ def findings_of(run):
         example=lambda n: Order(seat=f"A{n}", guest=f"guest {n}"),
     )
     app = App(flows=[stock, flow], opening=[("restock", {"teas": 1_000})])
-    reports = check_app(app, cases=1)
+    reports = check_app(app, examples=2, cases=1)
     return [finding for report in reports if report.is_flow for finding in report.findings]
 
 

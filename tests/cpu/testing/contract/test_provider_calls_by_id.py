@@ -87,5 +87,5 @@ def test_a_rollback_must_not_depend_on_a_key_that_expires(kind, hold, hazards):
     async def book(tx: Tx, stay: Stay) -> None:
         await tx.step(hotel.prepare_room, stay.guest)
 
-    reports = check_app(App(flows=[book]))
+    reports = check_app(App(flows=[book]), examples=2, cases=0)
     assert [hazard_in(text) for report in reports for text in report.warnings] == hazards
