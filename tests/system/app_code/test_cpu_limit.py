@@ -22,6 +22,7 @@ from raytx.app_code import cpu_limit, interruption
 from raytx.app_code.cpu_limit import CpuLimit
 from raytx.app_code.time_limit import TookTooLongError
 from raytx.limits import clipped
+from samples import sample
 
 SECONDS = 0.01
 
@@ -131,7 +132,7 @@ def test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit,
         sys.setrecursionlimit = own
         time.sleep(0.05)
 
-    for _ in range(10):
+    for _ in range(sample(2, long=10)):
         monkeypatch.setattr(sys, "setrecursionlimit", set_and_lose_cpu)
         with pytest.raises(TookTooLongError):
             limit.call(SECONDS, work)

@@ -118,6 +118,12 @@ def short_contract_check(monkeypatch):
     monkeypatch.setattr("raytx.testing.run_all.check_app", shorter)
 
 
+@pytest.fixture(autouse=True)
+def little_shrinking(monkeypatch):
+    """A schedule's traceback does not depend on its length."""
+    monkeypatch.setattr("raytx.testing.simulation.simulator._SHRINK_RUNS_MAX", 1)
+
+
 def path_of(monkeypatch, app):
     monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
     return f"{__name__}:app"

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from child_processes import ChildProcess
+from forked_commands import run_command, run_program
 from polling import WAIT_S
 
 FLOWS = """
@@ -87,12 +88,11 @@ class Till:
         (self.folder / name).write_text(text)
 
     def run(self, imports, arguments, action="buy(client)"):
-        return self._output(
-            "-c", PROGRAM.format(imports=imports, arguments=arguments, action=action)
-        )
+        program = PROGRAM.format(imports=imports, arguments=arguments, action=action)
+        return output_of(run_program(program, cwd=self.folder))
 
     def command(self, *words):
-        return " ".join(self._output("-m", "raytx.cli.main", *words, "--data", "data").split())
+        return " ".join(output_of(run_command(*words, "--data", "data", cwd=self.folder)).split())
 
     @contextmanager
     def running(self, imports, arguments, **variables):
@@ -109,18 +109,9 @@ class Till:
             yield process
             stop(process)
 
-    def _output(self, *arguments):
-        done = subprocess.run(
-            [sys.executable, *arguments],
-            cwd=self.folder,
-            input="",
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=WAIT_S,
-            check=False,
-        )
-        return done.stdout.strip()
+
+def output_of(ended):
+    return (ended.stderr + ended.stdout).strip()
 
 
 def stop(process):

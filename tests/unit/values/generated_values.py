@@ -4,12 +4,14 @@ import os
 
 from pydantic import BaseModel
 
-from samples import sample
 from raytx import App, Event, Flow, Saga, Service, State, Step, Tx
 from raytx.testing import ServiceBench, given
+from samples import sample
 from unit.values.type_grammar import Box, Grammar
 
-SEEDS = range(*map(int, os.environ.get("RAYTX_TYPE_SEEDS", sample("0:24", long="0:150")).split(":")))
+SEEDS = range(
+    *map(int, os.environ.get("RAYTX_TYPE_SEEDS", sample("0:24", long="0:150")).split(":"))
+)
 
 
 class Nothing(BaseModel):

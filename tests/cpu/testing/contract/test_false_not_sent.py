@@ -116,7 +116,9 @@ def test_only_a_first_request_that_cannot_connect_may_raise_it(verb, handle, is_
 
 
 def test_the_command_fails_and_names_the_line():
-    result = CliRunner().invoke(cli, ["test", "--app", f"{__name__}:wrong_app", "--only=contract", "--seconds=1e-9"])
+    result = CliRunner().invoke(
+        cli, ["test", "--app", f"{__name__}:wrong_app", "--only=contract", "--seconds=1e-9"]
+    )
     output = " ".join(result.output.split())
     assert result.exit_code == 1
     assert "test_false_not_sent.py, line" in output
