@@ -3,12 +3,12 @@
 import json
 import re
 import shutil
-import subprocess
-import sys
 
 import pytest
 
+from forked_commands import run_program
 from manual import EXAMPLES, FAKE_ORDERS, ROOT, write_examples
+from samples import sample
 
 _WITH_FAKES = """
 from dataclasses import replace
@@ -50,7 +50,8 @@ APPS = [
 ]
 APPS += [f"faked:{name}" for name in ("food", "revisable", "delivery", "queued")]
 # The time runs out after a fixed amount of work, so that a busy machine tests as much as any other.
-_COMMAND = """
+_COMMAND = f"""
+from functools import partial
 from itertools import islice
 from raytx.cli.main import cli
 from raytx.testing import run_all
@@ -59,6 +60,7 @@ chunks = run_all._chunks
 run_all._chunks = lambda plan, results: islice(chunks(plan, results), 4 * len(results.tested))
 run_all._run_required = lambda plan, path, results: None
 run_all.CHUNK = 1
+run_all.check_app = partial(run_all.check_app, **{sample({"examples": 4, "cases": 4}, long={})})
 cli()
 """
 
@@ -73,8 +75,7 @@ def write_apps(folder):
 @pytest.mark.parametrize("app", APPS)
 def test_the_app_passes(app, tmp_path):
     write_apps(tmp_path)
-    command = [sys.executable, "-c", _COMMAND, "test", app, "--strict", "--workers=1", "--json"]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    ended = run_program(_COMMAND, "test", app, "--strict", "--workers=1", "--json", cwd=tmp_path)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     told = json.loads(ended.stdout)
     assert told["contracts"]

@@ -14,6 +14,7 @@ from manual import ROOT
 from marketplace_example import FOLDER, order, write_copy
 from raytx.cli.main import cli
 from raytx.testing import given
+from samples import sample
 
 YES = {"approved": True}
 NO = {"approved": False}
@@ -114,7 +115,12 @@ def test_a_review_that_comes_too_late_leaves_no_hold(market, placed):
 
 @pytest.mark.usefixtures("market")
 def test_the_marketplace_keeps_the_contract_and_survives_random_failures():
-    arguments = ["test", "marketplace:checkout", "--seeds", "8", "--only", "contract,simulator"]
+    arguments = [
+        "test",
+        "marketplace:checkout",
+        "--only=contract,simulator",
+        f"--seeds={sample(2, long=8)}",
+    ]
     result = CliRunner().invoke(cli, arguments)
     assert result.exit_code == 0, result.output
 
