@@ -52,7 +52,7 @@ def logged_mistakes(folder: Path, since: datetime) -> Iterator[str]:
             suspects = (line for line in lines if any(f'"{name}"' in line for name in _EVENTS))
             for event in map(json.loads, suspects):
                 is_new = datetime.fromisoformat(event["time"]) >= since
-                if is_new and event["event"] in _EVENTS and is_mistake(event["message"]):
+                if is_new and event["event"] in _EVENTS and is_mistake(event.get("message", "")):
                     yield f"{event['role']}: {event.get('traceback') or event['message']}"
 
 

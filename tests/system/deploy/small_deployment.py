@@ -23,7 +23,7 @@ from raytx.app_code.time_limit import NO_LIMIT
 from raytx.application.input_shape import shape_of
 from raytx.definitions.definition import newest
 from raytx.definitions.settings import PROTOCOL_VERSION, Settings
-from raytx.errors import ErrorCode
+from raytx.errors import ErrorCode, unreachable_error
 from raytx.orchestrator.shard.input_validation import validate
 from raytx.rpc.gateway import Gateway
 from raytx.rpc.server import Endpoint
@@ -101,6 +101,8 @@ class Ways:
         self.shards = {f"shard-{index}": Shard(answers_all=answers_all) for index in range(shards)}
 
     def __call__(self, actor: str, method: str) -> Any:
+        if actor not in self.shards:
+            raise unreachable_error(f"{actor} is not running")
         shard = self.shards[actor]
         return Method(shard.endpoint.address if method == "endpoint" else getattr(shard, method))
 

@@ -115,12 +115,8 @@ def test_a_review_that_comes_too_late_leaves_no_hold(market, placed):
 
 @pytest.mark.usefixtures("market")
 def test_the_marketplace_keeps_the_contract_and_survives_random_failures():
-    arguments = [
-        "test",
-        "marketplace:checkout",
-        "--only=contract,simulator",
-        f"--seeds={sample(2, long=8)}",
-    ]
+    seeds = f"--seeds={sample(2, long=8)}"
+    arguments = ["test", "marketplace:checkout", seeds, "--only", "contract,simulator"]
     result = CliRunner().invoke(cli, arguments)
     assert result.exit_code == 0, result.output
 

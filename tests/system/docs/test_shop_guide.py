@@ -86,6 +86,7 @@ def versions_of_open_flows(shell):
     return {one["key"]: one["version"] for one in listed}
 
 
+@pytest.mark.gate_on_postgres
 def test_the_books_balance_through_kills_an_outage_and_a_deploy(shell):
     provider = shell.enter_context(ShopProvider())
     first, second = start_shop(shell, provider)

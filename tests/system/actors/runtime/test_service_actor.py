@@ -174,6 +174,7 @@ async def test_damage_found_while_serving_stops_the_service(rig_of, tmp_path):
     pending.cancel()
 
 
+@pytest.mark.breaks_an_actor
 async def test_an_error_while_answering_exits_the_process(rig_of, monkeypatch):
     rig = rig_of()
     await rig.one(message(P, 1))
@@ -189,6 +190,7 @@ async def test_an_error_while_answering_exits_the_process(rig_of, monkeypatch):
     pending.cancel()
 
 
+@pytest.mark.breaks_an_actor
 async def test_an_error_after_an_external_call_exits_the_process(rig_of, monkeypatch):
     rig = rig_of()
     await rig.one(message(P, 1))

@@ -51,6 +51,7 @@ def fail_once(patch: pytest.MonkeyPatch, owner: type, name: str, error: Exceptio
         (LogStore, "append", "log"),
     ],
 )
+@pytest.mark.breaks_an_actor
 def test_only_the_failed_actor_is_reopened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, owner: type, method: str, actor: str
 ) -> None:
@@ -109,6 +110,7 @@ def test_a_handler_that_keeps_ending_its_service_is_quarantined(
         assert book(client, "R2").value == "R2"
 
 
+@pytest.mark.breaks_an_actor
 def test_callers_learn_why_a_store_cannot_be_reopened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,6 +123,7 @@ def test_callers_learn_why_a_store_cannot_be_reopened(
             client.submit("stay", {"room": "R2"})
 
 
+@pytest.mark.breaks_an_actor
 def test_an_actor_that_cannot_start_fails_the_connect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,7 @@ from raytx.storage.data_directory import DataDirectory
 def test_a_switch_is_withdrawn_once_the_disk_has_room_again(tmp_path, monkeypatch):
     place = DataDirectory(tmp_path)
     record = new_record(place, "", App([], []), "a:app", Settings(), supervision=Supervision())
-    deployment = ServingDeployment(SimpleNamespace(place=place, record=record))
+    deployment = ServingDeployment(SimpleNamespace(place=place, record=record, settings=Settings()))
     deployment.announce_switch(is_switching=True)
 
     def fail_once(_record):
@@ -36,7 +36,7 @@ def test_a_deployment_stops_its_actors_on_a_full_disk(tmp_path, monkeypatch):
     place.write_record = Mock(side_effect=DefiniteError(ErrorCode.DATA_DIR, "the disk is full"))
     for name in ("kill_run", "leave"):
         monkeypatch.setattr(f"{HostedDeployment.__module__}.{name}", getattr(ray, name))
-    launcher = SimpleNamespace(place=place, record=record)
+    launcher = SimpleNamespace(place=place, record=record, settings=Settings())
     HostedDeployment(launcher, place.lock(), Supervision()).stop()
     assert [name for name, _, _ in ray.mock_calls] == ["kill_run", "leave"]
 
