@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from functools import wraps
 from pathlib import Path
 
 import pytest
@@ -80,6 +81,8 @@ class ActorWatch:
         self._folder = folder
         leave = Actor._exit
 
+        # Ray pickles the methods of actors. With this name, its workers import the original.
+        @wraps(leave)
         def note_and_leave(actor: Actor, error: BaseException) -> None:
             # The simulator reports the exceptions of its own actors.
             if not isinstance(actor._process, SimulatedProcess):
