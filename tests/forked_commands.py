@@ -88,6 +88,8 @@ def _become_command(arguments, cwd, environment, outputs):
     os.environ.update(environment)
     sys.path[:0] = [cwd, *filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))]
     sys.argv = arguments
+    # `multiprocessing` would run this file again in every process that it spawns.
+    del sys.modules["__main__"].__file__
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ import psycopg
 
 from databases.dialects import OnMysql, new_database, on
 from databases.mixed_banks import ACCOUNTS, OPENING, SCHEMA, Entry, Transfer
-from integration.user_programs import run
+from integration.user_programs import run_raytx
 from polling import until
 from raytx.testing.postgres_server import PostgresServer
 from signals import send_signal
@@ -79,7 +79,7 @@ class BankRun(ExitStack):
             monkeypatch.setenv(f"RAYTX_{name.upper()}_URL", url)
 
     def raytx(self, data, *words):
-        return run(self.code, "-m", "raytx.cli.main", *words, "--data", str(data))
+        return run_raytx(self.code, *words, "--data", data)
 
     def transfer_during(self, client, faults, cause):
         """Make all transfers, and call `cause` with each fault, at even intervals."""

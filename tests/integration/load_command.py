@@ -1,20 +1,13 @@
-"""Runs `raytx load` as a process."""
+"""Runs `raytx load` or another command as a process."""
 
 from __future__ import annotations
 
-import subprocess
 import sys
 
-from polling import WAIT_S
+from forked_commands import run_command
 
 COMMAND = [sys.executable, "-m", "raytx.cli.main"]
 
 
-def raytx(*arguments, timeout_s=WAIT_S):
-    return subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
+def raytx(*arguments):
+    return run_command(*map(str, arguments))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import psutil
 
+from forked_commands import run_command
 from polling import WAIT_S
 from raytx.storage.data_directory import DataDirectory
 from raytx.storage.processes import identify, wait_for_exit
@@ -32,6 +33,15 @@ def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
         timeout=WAIT_S,
         check=False,
     )
+    return _lines_of(ended, fails=fails)
+
+
+def run_raytx(where: Path, *words: object, fails: bool = False) -> list[str]:
+    """Like `run`, for a `raytx` command that needs no new interpreter."""
+    return _lines_of(run_command(*map(str, words), cwd=where), fails=fails)
+
+
+def _lines_of(ended: subprocess.CompletedProcess[str], *, fails: bool) -> list[str]:
     assert bool(ended.returncode) == fails, ended.stdout + ended.stderr
     return (ended.stderr if fails else ended.stdout).splitlines()
 

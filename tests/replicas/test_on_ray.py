@@ -14,6 +14,7 @@ import pytest
 
 from child_processes import ChildProcess
 from containers import needs_containers
+from forked_commands import run_command
 from polling import WAIT_S, until
 from postgres_storage.pgbouncer import pgbouncer
 from raytx import connect
@@ -60,7 +61,7 @@ PostgresPlace.hand_over = hand_over
 
 
 def raytx(*words):
-    done = subprocess.run([*RAYTX, *words, "--json"], capture_output=True, text=True, check=False)
+    done = run_command(*words, "--json")
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)
 

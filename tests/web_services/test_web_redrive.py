@@ -22,6 +22,7 @@ from psycopg.conninfo import make_conninfo
 from app_folders import in_own_folder
 from child_processes import ChildProcess
 from databases.banks import new_database, sql
+from forked_commands import run_command
 from polling import WAIT_S, until
 from raytx import Operator, TransactionQuery, connect
 from signals import send_signal
@@ -51,6 +52,10 @@ def command(data: str, *arguments: str, **pipes) -> ChildProcess:
     return ChildProcess(line, stdout=subprocess.PIPE, text=True, **pipes)
 
 
+def raytx(data: str, *arguments: str) -> dict:
+    return json.loads(run_command(*arguments, "--data", data, "--json").stdout)
+
+
 def result_of(process: ChildProcess) -> dict:
     with process:
         return json.loads(process.communicate(timeout=PATIENCE_S)[0])
@@ -60,11 +65,11 @@ def result_of(process: ChildProcess) -> dict:
 def client(cards, postgres_url, tmp_path, monkeypatch):
     in_own_folder(APP, tmp_path, monkeypatch)
     try:
-        result_of(command(postgres_url, "up", "--app", APP, "--shards", "2"))
+        raytx(postgres_url, "up", "--app", APP, "--shards", "2", "--no-dashboard")
         with connect(postgres_url, start=False) as found:
             yield found
     finally:
-        result_of(command(postgres_url, "down"))
+        raytx(postgres_url, "down")
 
 
 def confirmed_at_once(data: str, *names: str) -> list[ChildProcess]:
@@ -146,7 +151,7 @@ def test_each_order_is_captured_once_and_cancelled_ones_stay_aborted(
     states = Counter(state for state, _ in charges)
     handles = [client.lookup(key=f"order-{number}") for number in range(ORDERS)]
     committed = {one for one, handle in enumerate(handles) if handle.outcome(PATIENCE_S).committed}
-    audit = result_of(command(postgres_url, "audit"))
+    audit = raytx(postgres_url, "audit")
     report = {
         "cancelled": f"{len(withdrawn)} before, and {len(stopped)} of {len(racing)} during",
         "operators": counts,

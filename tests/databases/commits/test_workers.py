@@ -1,6 +1,5 @@
 """Workers on Ray and PostgreSQL. `simulation/databases/test_workers.py` has their failures."""
 
-import json
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,8 +11,9 @@ from databases.bank_runs import rows_of
 from databases.banks import new_database, sql, transfer
 from databases.deciders import DECIDING_SEAL
 from databases.stacks import Plain
-from integration.user_programs import run
+from integration.user_programs import run_raytx
 from polling import WAIT_S, until
+from raytx import connect
 from raytx.actors.runtime.databases.attributes import ignored_attributes, workers_of
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.lending.loan import LOAN
@@ -71,16 +71,15 @@ def test_callbacks_follow_a_decision_of_another_process(url, steps_of, decision,
 @pytest.mark.needs_ray
 def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch):
     def raytx(*words):
-        return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
+        return run_raytx(code, *words, "--data", tmp_path / "data")
 
     def has_callbacks():
-        return run(code, "-c", HAS_CALLBACKS) == ["True"]
+        return client.deployment.ask([("service-site", "has_callbacks", b"")], WAIT_S) == [b"1"]
 
     def post_runs_in_workers():
         posts.append(f"news {len(posts)}")
-        refusal, pids, workers = run(code, "-c", POST, posts[-1])
-        assert refusal == "UNWANTED"
-        return set(json.loads(workers)).issuperset(json.loads(pids))
+        assert post(client, "spam").code == "UNWANTED"
+        return worker_pids(client).issuperset(post(client, posts[-1]).value)
 
     monkeypatch.setenv("RAYTX_SITE_URL", url)
     monkeypatch.setenv("CALLBACKS", str(tmp_path))
@@ -93,9 +92,10 @@ def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch
         raytx("up", "--app", "posts:app", "--no-dashboard")
         (code / "posts.py").write_text(SOURCE.replace("ENGINE_WORKERS = 1", "ENGINE_WORKERS = 2"))
         raytx("reload")
-        # A service runs the handlers itself until it has reached a worker.
-        until(post_runs_in_workers)
-        until(has_callbacks)
+        with connect(tmp_path / "data", start=False) as client:
+            # A service runs the handlers itself until it has reached a worker.
+            until(post_runs_in_workers)
+            until(has_callbacks)
         (tmp_path / "go").touch()
     assert {path.stem for path in tmp_path.glob("*.done")} == set(posts)
     assert sql(url, "SELECT array_agg(name ORDER BY name) FROM notes") == sorted(posts)
@@ -106,10 +106,10 @@ def test_a_workers_callbacks_run_once_whatever_happens_to_a_last_commit(
     server, tmp_path, monkeypatch
 ):
     def raytx(*words):
-        return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
+        return run_raytx(code, *words, "--data", tmp_path / "data")
 
     def runs_in_a_worker(name):
-        return run(code, "-c", POST_LAST, name) == ["True"]
+        return post(client, name).value in worker_pids(client)
 
     def post_with_a_cut(name, *, is_delivered):
         links = []
@@ -143,6 +143,7 @@ def test_a_workers_callbacks_run_once_whatever_happens_to_a_last_commit(
         monkeypatch.setenv("CALLBACKS", str(callbacks))
         stack.callback(raytx, "down")
         raytx("up", "--app", "deciding_site:app", "--no-dashboard")
+        client = stack.enter_context(connect(tmp_path / "data", start=False))
         until(lambda: runs_in_a_worker("first"))
         post_with_a_cut("answer", is_delivered=True)
         post_with_a_cut("commit", is_delivered=False)
@@ -153,30 +154,10 @@ def test_a_workers_callbacks_run_once_whatever_happens_to_a_last_commit(
     assert sorted(callbacks.read_text().splitlines()) == due
 
 
-# The app configures Django, so only other processes may import it.
-POST = """
-import sys
-from posts import flow
-from raytx import connect
+def post(client, name):
+    """Submit by name, because the apps configure Django, and this process must not import them."""
+    return client.submit("post", name, deadline_ms=120_000).outcome(WAIT_S)
 
-with connect("../data") as client:
-    for name in ("spam", sys.argv[1]):
-        outcome = client.submit(flow, flow.input(name), deadline_ms=120_000).outcome()
-        print(outcome.code or outcome.value)
-    print([status["pid"] for status in client.deployment.statuses() if "worker" in status["name"]])
-"""
-POST_LAST = """
-import sys
-from deciding_site import flow
-from raytx import connect
 
-with connect("../data") as client:
-    pid = client.submit(flow, flow.input(sys.argv[1]), deadline_ms=120_000).outcome().value
-    print(any(one["pid"] == pid for one in client.deployment.statuses() if "worker" in one["name"]))
-"""
-HAS_CALLBACKS = """
-from raytx import connect
-
-with connect("../data") as client:
-    print(client.deployment.ask([("service-site", "has_callbacks", b"")], 120) == [b"1"])
-"""
+def worker_pids(client):
+    return {one["pid"] for one in client.deployment.statuses() if "worker" in one["name"]}

@@ -1,14 +1,12 @@
 """The password in a database's URL reaches no output and no file of a deployment."""
 
-import os
-import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from databases.banks import new_database, sql
 from databases.incidents import purchase
+from forked_commands import run_command
 from polling import WAIT_S
 from raytx import DefiniteError
 from raytx.application.app import load_app
@@ -47,19 +45,14 @@ def leaks(*folders):
 
 
 @pytest.mark.needs_ray
-def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server, tmp_path):
+def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(
+    server, tmp_path, monkeypatch
+):
     url = new_database(server).replace("@", f":{CANARY}@")
+    monkeypatch.setenv("RAYTX_TILL_URL", url)
 
     def raytx(*arguments):
-        done = subprocess.run(
-            [Path(sys.executable).with_name("raytx"), *arguments, "--data", "data"],
-            cwd=tmp_path,
-            env=os.environ | {"RAYTX_TILL_URL": url},
-            capture_output=True,
-            text=True,
-            timeout=WAIT_S,
-            check=False,
-        )
+        done = run_command(*arguments, "--data", "data", cwd=tmp_path)
         assert done.returncode == 0, done.stdout + done.stderr
         assert CANARY not in done.stdout + done.stderr
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import socket
-import subprocess
 import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -17,6 +16,7 @@ import httpx2
 import pytest
 
 from child_processes import ChildProcess
+from forked_commands import run_command
 from integration.console_browser import (
     DESK,
     PHONE,
@@ -41,8 +41,7 @@ SHORT_REVIEW = 'timedelta(seconds=1) if order.card == "forgotten" else timedelta
 
 
 def raytx(*arguments):
-    command = [sys.executable, "-m", "raytx.cli.main", *map(str, arguments), "--json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    done = run_command(*arguments, "--json")
     assert done.returncode == 0, f"{arguments}\n{done.stdout}\n{done.stderr}"
     return json.loads(done.stdout)
 

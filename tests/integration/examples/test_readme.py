@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from integration.user_programs import run
+from integration.user_programs import run, run_raytx
 from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, block_with, blocks, patched, write_examples
 from manual_shell import Shell, shows
 from polling import WAIT_S
@@ -110,11 +110,11 @@ def test_the_commands_on_ray_print_the_output_shown(tmp_path: Path) -> None:
     run(tmp_path, "travel.py")
     try:
         for command, *shown in map(str.splitlines, commands):
-            printed = [steady(line) for line in run(tmp_path, *RAYTX, *shlex.split(command))]
+            printed = [steady(line) for line in run_raytx(tmp_path, *shlex.split(command))]
             expected = [steady(line) for line in shown if line != "[...]"]
             assert [line for line in printed if line in expected] == expected, printed
     except BaseException:
-        run(tmp_path, *RAYTX, "down", "--data", "trip-data")
+        run_raytx(tmp_path, "down", "--data", "trip-data")
         raise
 
 
@@ -129,9 +129,9 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
 
     def reload(source: str, *, fails: bool = False) -> str:
         (tmp_path / "approvals.py").write_text(source)
-        return "\n".join(run(tmp_path, *RAYTX, "reload", "--data", "orders", fails=fails))
+        return "\n".join(run_raytx(tmp_path, "reload", "--data", "orders", fails=fails))
 
-    run(tmp_path, *RAYTX, "up", "--data", "orders", "--app", "approvals:app", "--no-dashboard")
+    run_raytx(tmp_path, "up", "--data", "orders", "--app", "approvals:app", "--no-dashboard")
     try:
         with connect(tmp_path / "orders") as client:
 
@@ -162,7 +162,7 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
             assert Operator(client).resume(flow="rent", who="ann")
             rent("resumed")
     finally:
-        run(tmp_path, *RAYTX, "down", "--data", "orders")
+        run_raytx(tmp_path, "down", "--data", "orders")
 
 
 def test_the_charges_commit_under_load(tmp_path: Path) -> None:
@@ -204,8 +204,9 @@ def test_the_readme_runs_the_shop_on_ray_through_faults(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_ray
+@pytest.mark.gate_on_ray
 def test_the_driver_prints_the_output_shown_and_has_recovered_an_order(tmp_path: Path) -> None:
     _, *shown = block_with("shop_driver.py").splitlines()
     assert run(tmp_path, str(ROOT / "docs/examples/shop_driver.py")) == shown
-    assert "recovered" in "".join(run(tmp_path, *RAYTX, "show", "crashed", "--data", "driver-data"))
-    run(tmp_path, *RAYTX, "audit", "--data", "driver-data")
+    assert "recovered" in "".join(run_raytx(tmp_path, "show", "crashed", "--data", "driver-data"))
+    run_raytx(tmp_path, "audit", "--data", "driver-data")

@@ -5,7 +5,7 @@ import re
 import pytest
 from pydantic import BaseModel
 
-from integration.user_programs import run
+from integration.user_programs import run, run_raytx
 from manual import write_examples
 from raytx import App, Flow, SerializableService, State, Subflow, Tx, connect
 
@@ -64,9 +64,7 @@ def test_a_service_that_is_left_out_is_reported_once_and_returns_with_its_data(t
 def test_up_and_reload_report_it_until_the_service_is_back(tmp_path):
     def warns(*command, extra=""):
         (tmp_path / "tours.py").write_text(TOURS.format(extra=extra))
-        return "extra_services=[miles]" in " ".join(
-            run(tmp_path, "-m", "raytx.cli.main", *command, "--json")
-        )
+        return "extra_services=[miles]" in " ".join(run_raytx(tmp_path, *command, "--json"))
 
     write_examples(tmp_path)
     run(
