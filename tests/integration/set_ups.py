@@ -10,6 +10,7 @@ import uvloop
 from integration.shop import running
 from needs import on_postgres
 from raytx import connect
+from samples import sample
 
 SET_UPS = [
     pytest.param("on Ray", marks=pytest.mark.needs_ray),
@@ -17,6 +18,8 @@ SET_UPS = [
     # Some web servers make uvloop the default, as Ray does.
     on_postgres("under uvloop"),
 ]
+# For the further cases of a safeguard that another test runs on Ray.
+ON_RAY_AT_NIGHT = sample(SET_UPS[1:2], long=SET_UPS[:2])
 
 
 @contextmanager

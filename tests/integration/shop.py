@@ -67,6 +67,13 @@ def running(data: Path, app: str, settings: Settings | None = None) -> Iterator[
         deployment.stop()
 
 
+def kill_actors(client: Client, *names: str) -> None:
+    """Kill the processes of these actors with SIGKILL."""
+    pids = {status["name"]: status["pid"] for status in client.deployment.statuses()}
+    for name in names:
+        send_signal(pids[name], signal.SIGKILL)
+
+
 class Shop:
     """A client with helpers for inspecting and controlling its deployment."""
 

@@ -2,21 +2,22 @@
 
 import json
 import shlex
-import signal
 
 import pytest
 from typer.testing import CliRunner
 
 from integration.rental_app import Rental, stop
-from integration.set_ups import SET_UPS, deployed
+from integration.set_ups import ON_RAY_AT_NIGHT, deployed
+from integration.shop import kill_actors
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx.cli.main import cli
-from signals import send_signal
+from samples import sample
 
 APP = "integration.rental_app:app"
 WAITS = "its rollback waits for that of step machine at cloud, which "
 
-pytestmark = [pytest.mark.parametrize("set_up", SET_UPS[:2]), pytest.mark.gate_on_postgres]
+pytestmark = pytest.mark.gate_on_postgres
 
 
 def run(client, command):
@@ -28,12 +29,7 @@ def taken(client):
     return client.query("pool", "taken").answer(WAIT_S)
 
 
-def kill_shards(client):
-    for actor in client.deployment.statuses():
-        if actor["role"].startswith("shard"):
-            send_signal(actor["pid"], signal.SIGKILL)
-
-
+@pytest.mark.parametrize("set_up", ON_RAY_AT_NIGHT)
 def test_a_parked_rollback_keeps_the_gpu_until_it_is_resolved(set_up, request, tmp_path):
     with deployed(APP, set_up, request) as client:
         rental = Rental(folder=str(tmp_path))
@@ -54,7 +50,17 @@ def test_a_parked_rollback_keeps_the_gpu_until_it_is_resolved(set_up, request, t
         assert WAITS not in run(client, "status")
 
 
-@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize(
+    ("waits", "set_up"),
+    [
+        on_postgres(False, "in one process"),
+        on_postgres(True, "in one process"),
+        *(
+            pytest.param(waits, "on Ray", marks=pytest.mark.needs_ray)
+            for waits in sample([True], long=[False, True])
+        ),
+    ],
+)
 def test_a_fallback_goes_ahead_while_the_cloud_is_down(set_up, waits, request, tmp_path):
     with deployed(APP, set_up, request) as client:
         rental = Rental(folder=str(tmp_path), waits=waits)
@@ -63,7 +69,7 @@ def test_a_fallback_goes_ahead_while_the_cloud_is_down(set_up, waits, request, t
         until(lambda: WAITS in run(client, "show one") and WAITS in run(client, "status"))
         assert taken(client) == {"large": 1, "small": 1}
         if set_up == "on Ray":
-            kill_shards(client)
+            kill_actors(client, "shard-0")
 
         rental.books.switch_on("recovered")
         until(lambda: taken(client), {"large": 0, "small": 1})

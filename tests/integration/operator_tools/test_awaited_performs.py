@@ -4,7 +4,6 @@ import json
 import re
 import shlex
 import shutil
-import signal
 import time
 from decimal import Decimal
 
@@ -14,14 +13,13 @@ from typer.testing import CliRunner
 
 from integration.console_buttons import attached_site, console_buttons, page_of
 from integration.payouts_app import CONFIRMED, Bank, BankFolder, Paid, Payout
-from integration.shop import running
+from integration.shop import kill_actors, running
 from polling import WAIT_S, until
 from raytx import DefiniteError, Operator, TransactionQuery, connect
 from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
 from raytx.console.queries import Queries
 from raytx.serve import create_app
-from signals import send_signal
 
 APP = "integration.payouts_app:app"
 DAY_NS = 24 * 3_600 * 10**9
@@ -176,14 +174,9 @@ def test_a_restart_does_not_end_the_hanging_thread_of_a_paused_call(office):
 
 @pytest.mark.needs_ray
 def test_on_ray_a_crash_of_the_shard_does_not_end_a_hanging_thread(head, tmp_path):
-    def kill_shards():
-        for status in office.client.deployment.statuses():
-            if "shard" in status["role"]:
-                send_signal(status["pid"], signal.SIGKILL)
-
     office = Office(tmp_path)
     with running(office.data, APP) as office.client:
-        check_cancel_awaits_hanging_thread(office, kill_shards)
+        check_cancel_awaits_hanging_thread(office, lambda: kill_actors(office.client, "shard-0"))
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -362,9 +355,7 @@ def test_on_ray_neither_a_cancel_nor_crashes_abort_an_unanswered_call(head, tmp_
     with running(office.data, APP) as office.client:
         office.submit(trouble="garbled")
         cancel = office.client.cancel(key="p")
-        for status in office.client.deployment.statuses():
-            if re.search("shard|bank", status["role"]):
-                send_signal(status["pid"], signal.SIGKILL)
+        kill_actors(office.client, "shard-0", "service-bank")
         office.bank.switch("garbled", on=False)
         assert office.outcome().committed
         assert cancel.outcome(WAIT_S).committed

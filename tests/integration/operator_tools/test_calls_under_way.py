@@ -1,7 +1,6 @@
 """An operator's statement counts only for an attempt that had ended before they looked it up."""
 
 import json
-import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -9,10 +8,10 @@ import pytest
 
 from integration.sellers_app import CALL_MS_MAX
 from integration.sellers_rig import APP, SellersMarket
-from integration.shop import running
+from integration.shop import kill_actors, running
 from polling import WAIT_S, until
 from raytx import Operator
-from signals import send_signal
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -116,16 +115,11 @@ def test_on_postgresql(tmp_path, postgres_url):
 
 
 @pytest.mark.needs_ray
-@pytest.mark.parametrize("call", ["pay", "capture"])
+@pytest.mark.parametrize("call", sample(["pay"], long=["pay", "capture"]))
 def test_on_ray_a_crash_of_the_shard_does_not_end_a_call(head, tmp_path, call):
-    def kill_shards():
-        for status in market.client.deployment.statuses():
-            if "shard" in status["role"]:
-                send_signal(status["pid"], signal.SIGKILL)
-
     market = SellersMarket(tmp_path)
     with running(market.data, APP) as market.client:
-        check_race(market, call, kill_shards)
+        check_race(market, call, lambda: kill_actors(market.client, "shard-0"))
 
 
 def test_the_rollback_of_a_sleeping_flow_is_under_way_too(market):
