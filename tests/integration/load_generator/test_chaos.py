@@ -15,27 +15,16 @@ from pathlib import Path
 
 import pytest
 
+from integration.load_command import raytx
 from integration.shop import running
 from manual import ROOT
 from raytx import Settings
 from raytx.loadgen.clients.history import read_history
 from raytx.testing.disk.sync_shim import can_build
-
-pytestmark = pytest.mark.needs_ray
-
-COMMAND = [sys.executable, "-m", "raytx.cli.main"]
+from samples import sample
 
 
-def raytx(*arguments, timeout_s=240):
-    return subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
-
-
+@pytest.mark.needs_ray
 def test_a_chaos_run_injects_faults_heals_and_checks_the_deployment(tmp_path):
     ended = raytx(
         "chaos",
@@ -64,6 +53,7 @@ def test_a_chaos_run_injects_faults_heals_and_checks_the_deployment(tmp_path):
     assert raytx("status", "--data", tmp_path / "data").returncode == 3
 
 
+@pytest.mark.needs_ray
 def test_two_databases_agree_after_crashes_and_ended_connections(postgres_installed):
     options = ["--faults", "database,connections", "--concurrency", 8, "--shards", 1]
     options += ["--databases", "--workload", "append", "--minutes", 0.2, "--json"]
@@ -74,6 +64,7 @@ def test_two_databases_agree_after_crashes_and_ended_connections(postgres_instal
     assert told["counted"]["list_transactions"] > 0
 
 
+@pytest.mark.needs_ray
 def test_faults_are_injected_while_a_load_runs(head, tmp_path):
     with running(tmp_path / "data", "raytx.actors.shop:app", Settings(rehearsal=True)):
         ended = raytx(
@@ -105,6 +96,7 @@ def test_faults_that_would_kill_the_load_generator_are_refused(tmp_path):
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.needs_ray
 def test_transactions_lost_in_a_failover_are_reported(postgres_installed):
     ended = raytx(
         "chaos", "--failovers", 1, "--lag-ms", 1_500, "--concurrency", 32, "--shards", 1, "--json"
@@ -115,7 +107,10 @@ def test_transactions_lost_in_a_failover_are_reported(postgres_installed):
 
 
 @pytest.mark.skipif(not can_build(), reason="no C compiler is installed")
-@pytest.mark.parametrize("options", [["power"], ["wal-writer,backend", "--postgres"]], ids=str)
+@pytest.mark.parametrize(
+    "options", [*sample([], long=[["power"]]), ["wal-writer,backend", "--postgres"]], ids=str
+)
+@pytest.mark.needs_ray
 def test_unsynced_writes_are_lost_but_no_outcome_is(postgres_installed, options):
     ended = raytx("chaos", "--minutes", 0.15, "--serializable", "--json", "--faults", *options)
     told = json.loads(ended.stdout)
@@ -124,6 +119,7 @@ def test_unsynced_writes_are_lost_but_no_outcome_is(postgres_installed, options)
 
 
 @pytest.mark.skipif(not can_build(), reason="no C compiler is installed")
+@pytest.mark.needs_ray
 def test_a_blackout_exposes_services_that_do_not_sync(monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=os.pathsep)
     app = "integration.unsynced_shop:app"

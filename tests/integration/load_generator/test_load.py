@@ -1,31 +1,15 @@
-"""`raytx load` as a user runs it: processes of its own, on real Ray."""
+"""`raytx load` as a user runs it: here with a deployment in the command's process."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from collections import Counter
 
-import pytest
-
-from integration.shop import running
-from raytx import Settings
+from integration.load_command import raytx
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.workloads.workload import Answer
 
-COMMAND = [sys.executable, "-m", "raytx.cli.main"]
 HEADER = "InvoiceNo,StockCode,Description,Quantity,InvoiceDate,UnitPrice,CustomerID,Country\n"
-
-
-def raytx(*arguments, timeout_s=150):
-    return subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
 
 
 def write_trace(path, orders=120):
@@ -43,26 +27,12 @@ def write_trace(path, orders=120):
     path.write_text("".join(lines))
 
 
-@pytest.mark.needs_ray
-def test_a_trace_with_returns_can_be_replayed_twice_on_one_directory(head, tmp_path):
+def test_a_trace_with_returns_can_be_replayed_twice_on_the_same_data(postgres_url, tmp_path):
     trace = tmp_path / "trace.csv"
-    data = tmp_path / "data"
+    options = ["--orders", 200, "--returns", "--shards", 2, "--in-process", "--json"]
     write_trace(trace)
     for run in (1, 2):
-        with running(data, "raytx.actors.shop:app", Settings(shards=2)):
-            ended = raytx(
-                "load",
-                "--trace",
-                trace,
-                "--orders",
-                200,
-                "--returns",
-                "--data",
-                data,
-                "--shards",
-                2,
-                "--json",
-            )
+        ended = raytx("load", "--trace", trace, "--data", postgres_url, *options)
         assert ended.returncode == 0, ended.stderr
         plain = json.loads(ended.stdout)
         assert plain["orders"] == 200
@@ -82,13 +52,9 @@ def test_a_trace_with_returns_can_be_replayed_twice_on_one_directory(head, tmp_p
         assert audit["units_returned"] == 20 * run
         assert audit["units_on_hand"] == 20 * run
         assert audit["captured_minor"] == run * plain["amount_minor"]
-        assert {"client", "orchestrator", "log", "inventory", "total"} <= plain[
-            "cpu_us_per_order"
-        ].keys()
 
 
-@pytest.mark.needs_ray
-def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(tmp_path):
+def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(postgres_url, tmp_path):
     ended = raytx(
         "load",
         "--orders",
@@ -106,7 +72,8 @@ def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(tmp_path):
         "--fault",
         "shipping.lose_reply=0.01",
         "--data",
-        tmp_path / "data",
+        postgres_url,
+        "--in-process",
         "--watch",
         "--history",
         tmp_path / "history.jsonl",

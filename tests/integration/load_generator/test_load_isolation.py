@@ -1,11 +1,10 @@
-"""On a real Ray, both checkers pass with locks, and fail for the same load without them."""
+"""Both checkers pass with locks, and fail for the same load without them."""
 
 from __future__ import annotations
 
 import pytest
 
 from integration.load_command import raytx
-from integration.shop import running
 from raytx.application.app import load_app
 from raytx.checkers.serial_replay import replay_serially
 from raytx.loadgen.checker.report import Invariant
@@ -13,21 +12,18 @@ from raytx.loadgen.checker.stores import open_stores
 from raytx.loadgen.results.schema import LoadResult
 
 
-@pytest.mark.needs_ray
 @pytest.mark.parametrize(("name", "is_isolated"), [("app", True), ("compensating_app", False)])
-def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_isolated):
-    data = tmp_path / "data"
+def test_list_appends_are_serializable_only_with_locks(postgres_url, name, is_isolated):
     path = f"raytx.checkers.list_append:{name}"
-    with running(data, path):
-        load = ["--workload", "append", "--orders", 300, "--concurrency", 32]
-        ended = raytx("load", "--data", data, "--app", path, *load, "--json")
+    load = ["--workload", "append", "--orders", 300, "--concurrency", 32, "--in-process"]
+    ended = raytx("load", "--data", postgres_url, "--app", path, *load, "--json")
     assert ended.stdout, ended.stderr
     result = LoadResult.model_validate_json(ended.stdout)
     assert result.ok == is_isolated
     assert (Invariant.ACYCLIC not in result.history["findings"]) == is_isolated
     assert result.history["counts"]["list_transactions"] == 300
     app = load_app(path)
-    with open_stores(data, app) as stores:
+    with open_stores(postgres_url, app) as stores:
         replayed = replay_serially(
             app,
             stores.log.records,

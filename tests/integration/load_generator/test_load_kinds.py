@@ -1,4 +1,4 @@
-"""Load types other than a closed loop of shop orders, run as a user would on a real Ray."""
+"""Load types other than a closed loop of shop orders, run as a user would."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ def loaded(*arguments):
     return LoadResult.model_validate_json(ended.stdout)
 
 
-@pytest.mark.needs_ray
-def test_a_sweep_audits_a_run_for_each_combination(head, tmp_path):
+def test_a_sweep_audits_a_run_for_each_combination(postgres_url, tmp_path):
     saved = tmp_path / "sweep.json"
     options = "--concurrency", "1,8", "--shards", "1,2", "--orders", 40, "--save", saved
-    ended = raytx("load", "--data", tmp_path / "data", *options)
+    ended = raytx("load", "--data", postgres_url, "--in-process", *options)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     runs = read_results(saved)
     assert [(run.shards, run.settings["concurrency"]) for run in runs] == [
@@ -81,19 +80,19 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
     assert found.audit["captured_minor"] == found.amount_minor
     assert sum(second.committed for second in found.seconds) == found.committed
     assert found.cpu_us_per_order["client"] > 0
+    assert {"orchestrator", "log", "inventory", "total"} <= found.cpu_us_per_order.keys()
 
 
-@pytest.mark.needs_ray
-def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples(head, tmp_path):
+def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples(
+    postgres_url, tmp_path
+):
     arrivals = tmp_path / "arrivals.csv"
     arrivals.write_text("second,count\n0,40\n1,80\n")
-    own = ("--workload", "raytx.actors.shop:place_order", "--data", tmp_path / "data")
-    with running(tmp_path / "data", "raytx.actors.shop:app"):
-        first = loaded(*own, "--arrivals", arrivals, "--duration", 1)
+    own = ("--workload", "raytx.actors.shop:place_order", "--data", postgres_url, "--in-process")
+    first = loaded(*own, "--arrivals", arrivals, "--duration", 1)
     assert first.orders == 120
     assert first.audit["by_saga"]["open_books"]["committed"] == 1
-    with running(tmp_path / "data", "raytx.actors.shop:app"):
-        second = loaded(*own, "--orders", 64)
+    second = loaded(*own, "--orders", 64)
     assert second.orders == 64
     assert second.audit["by_saga"]["open_books"]["committed"] == 1
     for found in (first, second):
@@ -101,7 +100,6 @@ def test_a_custom_saga_follows_an_arrival_file_and_the_next_run_uses_new_samples
         assert set(found.aborted_by_code) <= {"OUT_OF_STOCK", "INSUFFICIENT_FUNDS", "UNDELIVERABLE"}
 
 
-@pytest.mark.needs_ray
 def test_a_driver_process_that_fails_ends_the_run_with_its_error(tmp_path):
     plan = LoadPlan(data=tmp_path / "nobody", app="raytx.actors.shop:app", orders=4, processes=2)
     with (

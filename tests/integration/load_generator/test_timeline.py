@@ -9,6 +9,7 @@ import pytest
 from child_processes import ChildProcess
 from integration import charged_orders
 from integration.load_command import COMMAND, raytx
+from integration.shop import APP, running
 from manual import ROOT
 from polling import WAIT_S, until
 from raytx import Settings, connect
@@ -19,7 +20,8 @@ pytestmark = pytest.mark.gate_on_postgres
 
 
 @pytest.mark.needs_ray
-def test_the_shop_on_ray_keeps_its_books_through_every_kind_of_fault(tmp_path):
+@pytest.mark.gate_on_ray
+def test_the_shop_on_ray_keeps_its_books_through_every_kind_of_fault(head, tmp_path):
     faults = [
         "0.5s..2s:partition=payment",
         "2s..3s:freeze=shard-0",
@@ -28,7 +30,8 @@ def test_the_shop_on_ray_keeps_its_books_through_every_kind_of_fault(tmp_path):
         "6s:kill=log",
     ]
     options = ["--rate", 20, "--duration", 8, "--lines", "1-2", "--processes", 2, "--json"]
-    done = raytx("load", "--data", tmp_path, *options, *(f"--at={fault}" for fault in faults))
+    with running(tmp_path, APP, Settings(rehearsal=True)):
+        done = raytx("load", "--data", tmp_path, *options, *(f"--at={fault}" for fault in faults))
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads(done.stdout)
     assert result["settings"]["at"] == faults
@@ -38,6 +41,7 @@ def test_the_shop_on_ray_keeps_its_books_through_every_kind_of_fault(tmp_path):
     assert result["unknown"] == 0
 
 
+@pytest.mark.gate_on_postgres
 def test_a_provider_is_charged_once_for_each_order_through_partitions(postgres_url):
     charged_orders.CHARGES.clear()
     result = run_load(
@@ -55,7 +59,6 @@ def test_a_provider_is_charged_once_for_each_order_through_partitions(postgres_u
     assert [fault.kind for fault in result.timeline] == ["simulated", "lost_replies", "partition"]
 
 
-@pytest.mark.needs_ray
 def test_a_killed_load_leaves_no_fault_on(postgres_url):
     def faults_on():
         statuses = read_statuses(client.deployment.statuses())
@@ -63,10 +66,9 @@ def test_a_killed_load_leaves_no_fault_on(postgres_url):
 
     faults = ["--fault=payment.decline=1", "--at=0s..8s:partition=shipping"]
     command = [*COMMAND, "load", "--data", postgres_url, "--rate=5", "--duration=3600", *faults]
-    app = "raytx.actors.shop:app"
     with (
         connect(
-            postgres_url, app=app, settings=Settings(rehearsal=True), in_process=True
+            postgres_url, app=APP, settings=Settings(rehearsal=True), in_process=True
         ) as client,
         ChildProcess(command) as load,
     ):
