@@ -11,6 +11,7 @@ import threading
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -29,6 +30,7 @@ from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import connect
 from raytx.deploy.reloads.reload_requests import wanted_code
+from samples import sample
 from signals import send_signal
 
 pytestmark = pytest.mark.needs_ray
@@ -38,14 +40,9 @@ FAILS_IN_ACTOR = "assert not in_new_actor(), 'not here'"
 MIGRATION_FAILS_IN_ACTOR = STOPS_IN_MIGRATION.replace('stop_at("migration")', "1 / 0")
 
 
-@pytest.fixture
-def releases(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Releases]:
-    monkeypatch.setattr(sys, "path", sys.path[:])
-    is_postgres = getattr(request, "param", "") == "postgres"
-    data = request.getfixturevalue("postgres_url") if is_postgres else tmp_path / "data"
-    found = Releases(tmp_path, data, f"counters_{uuid.uuid4().hex[:8]}")
+@contextmanager
+def first_release(folder: Path, data: Path | str) -> Iterator[Releases]:
+    found = Releases(folder, data, f"counters_{uuid.uuid4().hex[:8]}")
     found.write(1)
     found.up("--shards", "1")
     try:
@@ -55,7 +52,30 @@ def releases(
         found.raytx("down")
 
 
-@pytest.mark.parametrize("releases", ["sqlite", on_postgres("postgres")], indirect=True)
+@pytest.fixture(autouse=True)
+def _path_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "path", sys.path[:])
+
+
+@pytest.fixture
+def releases(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Releases]:
+    is_postgres = getattr(request, "param", "") == "postgres"
+    data = request.getfixturevalue("postgres_url") if is_postgres else tmp_path / "data"
+    with first_release(tmp_path, data) as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Releases]:
+    """One deployment for the tests that end with release 1 running, and without a migration."""
+    folder = tmp_path_factory.mktemp("shared")
+    with first_release(folder, folder / "data") as found:
+        yield found
+
+
+@pytest.mark.parametrize(
+    "releases", [*sample([], long=["sqlite"]), on_postgres("postgres")], indirect=True
+)
 def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) -> None:
     first = releases.place.running()
     with connect(releases.data) as client, callers(client):
@@ -84,49 +104,8 @@ def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) 
     assert any("rolled back" in one["what"] for one in status["advice"])
 
 
-def test_transactions_that_the_new_code_would_change_are_waited_for(releases: Releases) -> None:
-    releases.write(2, "", NAPS)
-    releases.raytx("reload")
-    with connect(releases.data) as client:
-        done = threading.Event()
-
-        def keep_one_open() -> list[int]:
-            handles = []
-            while not done.wait(0.1):
-                handles.append(client.submit("alone", {}))
-            return [one.outcome(WAIT_S).value for one in handles]
-
-        with ThreadPoolExecutor(1) as pool:
-            values = pool.submit(keep_one_open)
-            try:
-                releases.write(3)
-                assert releases.raytx("reload")["reloaded"]
-            finally:
-                done.set()
-        assert set(values.result()) <= {2, 3}
-        assert releases.raytx("list", "--parked")["transactions"] == []
-        assert release_of(client) == 3
-
-
-def test_code_that_fails_to_start_leaves_the_old_release(releases: Releases) -> None:
-    with connect(releases.data) as client, callers(client):
-        before = pids_of(client)
-        releases.write(2, FAILS_IN_ACTOR)
-        refusal = json.dumps(releases.raytx("reload", expect=2))
-        assert "the old code keeps running" in refusal
-        assert "not here" in refusal
-        assert pids_of(client) == before
-
-    with connect(releases.data) as client:
-        releases.write(3, MIGRATION_FAILS_IN_ACTOR)
-        refusal = json.dumps(releases.raytx("reload", expect=2))
-        assert "the old code is running again" in refusal
-        assert "ZeroDivisionError" in refusal
-        assert release_of(client) == 1
-    assert "no copy of an earlier" in json.dumps(releases.raytx("reload", "--previous", expect=2))
-
-
 def test_a_service_that_migrates_pauses_alone(releases: Releases) -> None:
+    assert "no copy of an earlier" in json.dumps(releases.raytx("reload", "--previous", expect=2))
     with connect(releases.data) as client:
         assert release_of(client) == 1
         releases.write(2, STOPS_IN_MIGRATION)
@@ -163,41 +142,6 @@ def test_a_kill_during_a_reload_leaves_one_whole_release(releases: Releases) -> 
         assert release_of(client) == 3
 
 
-def test_a_reload_waits_for_one_that_goes_on_after_an_interrupt(releases: Releases) -> None:
-    good = releases.place.running().code
-    releases.write(2, STOPS_AT_IMPORT)
-    with releases.stopped_at("import") as first:
-        wrong = wanted_code(releases.place.path)
-        send_signal(first, signal.SIGTERM)
-        assert f"the deploy of release {wrong} goes on" in first.communicate()[1]
-        assert releases.raytx("status")["code"]["deploying"] == wrong
-        releases.write(1)
-        second = releases.start("reload")
-        assert "waiting for the reload" in second.stderr.readline()
-    assert finish(second)["reloaded"]
-    code = releases.raytx("status")["code"]
-    assert code["digest"] == good
-    assert code["previous"] == wrong
-    assert code["deploying"] is None
-
-
-def test_an_entry_that_is_written_during_a_reload_cannot_break_its_migration(
-    releases: Releases,
-) -> None:
-    migration = "def cut(key, value): return {key[2]: value}\nCounter.state_migrations = [cut]"
-    releases.write(2, STOPS_AT_IMPORT + migration, ('key: str = "k"', "key: str"))
-    one_way, _, *required = releases.raytx("reload", "--check")["warnings"]
-    assert "cannot be taken back" in one_way
-    assert all("new required field 'key'" in text for text in required)
-    assert len(required) == 4
-    with connect(releases.data) as client:
-        with releases.stopped_at("import") as reload:
-            assert client.submit("alone", {"key": "k"}).outcome(WAIT_S).committed
-        refusal = finish(reload, 2)["error"]["message"]
-        assert refusal.startswith("the old code keeps running: service 'right'")
-        assert release_of(client) == 1
-
-
 def test_releases_in_folders_of_their_own_outlive_the_first(tmp_path: Path) -> None:
     def publish(number: int) -> Path:
         folder = tmp_path / f"08:{number}"
@@ -232,17 +176,95 @@ def test_releases_in_folders_of_their_own_outlive_the_first(tmp_path: Path) -> N
         releases.raytx("down")
 
 
-def test_status_names_a_release_with_a_typo_until_it_is_rolled_back(releases: Releases) -> None:
-    def failing() -> list[dict]:
-        return [one for one in releases.raytx("status")["advice"] if "aborted" in one["what"]]
+def test_transactions_that_the_new_code_would_change_are_waited_for(shared: Releases) -> None:
+    shared.write(2, "", NAPS)
+    shared.raytx("reload")
+    with connect(shared.data) as client:
+        done = threading.Event()
 
-    releases.write(2, "", ("entry)).release", "entry)).relaese"))
-    broken = releases.raytx("reload")["release"]
-    with connect(releases.data) as client:
+        def keep_one_open() -> list[int]:
+            handles = []
+            while not done.wait(0.1):
+                handles.append(client.submit("alone", {"key": "nap"}))
+            return [one.outcome(WAIT_S).value for one in handles]
+
+        with ThreadPoolExecutor(1) as pool:
+            values = pool.submit(keep_one_open)
+            try:
+                shared.write(1)
+                assert shared.raytx("reload")["reloaded"]
+            finally:
+                done.set()
+        assert set(values.result()) <= {2, 1}
+        assert shared.raytx("list", "--parked")["transactions"] == []
+        assert release_of(client) == 1
+
+
+def test_code_that_fails_to_start_leaves_the_old_release(shared: Releases) -> None:
+    previous = shared.raytx("status")["code"]["previous"]
+    with connect(shared.data) as client, callers(client):
+        before = pids_of(client)
+        shared.write(2, FAILS_IN_ACTOR)
+        refusal = json.dumps(shared.raytx("reload", expect=2))
+        assert "the old code keeps running" in refusal
+        assert "not here" in refusal
+        assert pids_of(client) == before
+
+    with connect(shared.data) as client:
+        shared.write(3, MIGRATION_FAILS_IN_ACTOR)
+        refusal = json.dumps(shared.raytx("reload", expect=2))
+        assert "the old code is running again" in refusal
+        assert "ZeroDivisionError" in refusal
+        assert release_of(client) == 1
+    assert shared.raytx("status")["code"]["previous"] == previous
+
+
+def test_a_reload_waits_for_one_that_goes_on_after_an_interrupt(shared: Releases) -> None:
+    good = shared.place.running().code
+    shared.write(2, STOPS_AT_IMPORT)
+    with shared.stopped_at("import") as first:
+        wrong = wanted_code(shared.place.path)
+        send_signal(first, signal.SIGTERM)
+        assert f"the deploy of release {wrong} goes on" in first.communicate()[1]
+        assert shared.raytx("status")["code"]["deploying"] == wrong
+        shared.write(1)
+        second = shared.start("reload")
+        assert "waiting for the reload" in second.stderr.readline()
+    assert finish(second)["reloaded"]
+    code = shared.raytx("status")["code"]
+    assert code["digest"] == good
+    assert code["previous"] == wrong
+    assert code["deploying"] is None
+
+
+def test_an_entry_that_is_written_during_a_reload_cannot_break_its_migration(
+    shared: Releases,
+) -> None:
+    migration = "def cut(key, value): return {key[2]: value}\nCounter.state_migrations = [cut]"
+    shared.write(2, STOPS_AT_IMPORT + migration, ('key: str = "k"', "key: str"))
+    one_way, _, *required = shared.raytx("reload", "--check")["warnings"]
+    assert "cannot be taken back" in one_way
+    assert all("new required field 'key'" in text for text in required)
+    assert len(required) == 4
+    with connect(shared.data) as client:
+        with shared.stopped_at("import") as reload:
+            assert client.submit("alone", {"key": "k"}).outcome(WAIT_S).committed
+        refusal = finish(reload, 2)["error"]["message"]
+        assert refusal.startswith("the old code keeps running: service 'right'")
+        assert release_of(client) == 1
+
+
+def test_status_names_a_release_with_a_typo_until_it_is_rolled_back(shared: Releases) -> None:
+    def failing() -> list[dict]:
+        return [one for one in shared.raytx("status")["advice"] if "aborted" in one["what"]]
+
+    shared.write(2, "", ("entry)).release", "entry)).relaese"))
+    broken = shared.raytx("reload")["release"]
+    with connect(shared.data) as client:
         assert release_of(client) == 2
-        assert client.submit("alone", {}).outcome(WAIT_S).code == "E_FLOW_FAILED"
+        assert client.submit("alone", {"key": "typo"}).outcome(WAIT_S).code == "E_FLOW_FAILED"
     (advice,) = failing()
     assert all(word in advice["what"] for word in ("of alone", broken, "relaese"))
     assert "`raytx reload --previous`" in advice["do"]
-    releases.raytx("reload", "--previous")
+    shared.raytx("reload", "--previous")
     assert failing() == []
