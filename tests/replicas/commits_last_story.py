@@ -14,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import count
-from pathlib import Path
 
 import pytest
 
@@ -29,8 +28,9 @@ from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
 from raytx.testing.postgres_server import PostgresServer
 from raytx.wire.messages import first_execution
+from replicas.card_files import calls_in
 from replicas.deciding_books import KINDS, ShopBooks, kind_of
-from replicas.deciding_shop import ITEMS, STOCK_SCHEMA, WALLETS_SCHEMA
+from samples import sample
 from signals import innermost_pid, send_signal
 from silencing_proxy import SilencingProxy, socket_of
 from tests.story_output import say
@@ -41,15 +41,24 @@ CALLERS = 8
 ORDERS_BETWEEN_FAULTS = 14
 SHARDS = ("shard-0", "shard-1")
 # The processes that are killed together.
-VICTIMS = (
-    ("worker",),
-    ("service-stock",),
-    SHARDS,
-    ("service-wallets",),
-    ("log",),
-    (*SHARDS, "log"),
-    (*SHARDS, "service-stock"),
+VICTIMS = sample(
+    [("worker",), (*SHARDS, "service-stock")],
+    long=[
+        ("worker",),
+        ("service-stock",),
+        SHARDS,
+        ("service-wallets",),
+        ("log",),
+        (*SHARDS, "log"),
+        (*SHARDS, "service-stock"),
+    ],
 )
+ITEMS = 8
+STOCK_SCHEMA = f"""
+CREATE TABLE stock AS SELECT id, 0 AS sold FROM generate_series(0, {ITEMS - 1}) id;
+ALTER TABLE stock ADD PRIMARY KEY (id);
+CREATE TABLE sales (id serial PRIMARY KEY, name text NOT NULL)"""
+WALLETS_SCHEMA = "CREATE TABLE payments (sale int NOT NULL, name text NOT NULL)"
 PREPARING = b"PREPARE TRANSACTION"
 PREPARED = "SELECT count(*) FROM pg_prepared_xacts"
 RECEIPTS = "SELECT txn, execution FROM raytx_receipts WHERE execution > 0"
@@ -226,7 +235,7 @@ def harm_processes_and_connections(orders, stock, replicas):
                 for process in processes:
                     send_signal(process, signal.SIGKILL)
             orders.await_orders(f"killed {', '.join(victims)}")
-    for answers in (True, False) * 3:
+    for answers in (True, False) * sample(2, long=3):
         stock.cut(answers=answers)
         orders.await_orders("cut a commit")
 
@@ -277,7 +286,7 @@ def read_books(orders, stock):
         rows_of(os.environ["RAYTX_WALLETS_URL"], "TABLE payments"),
         sql(stock.primary.url, "SELECT sum(sold) FROM stock"),
         orders.client.query("points", "of", names).answer(),
-        [tuple(path.name.split()) for path in Path(os.environ["CHARGES"]).iterdir()],
+        calls_in(os.environ["CHARGES"]),
     )
 
 

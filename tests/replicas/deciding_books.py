@@ -45,7 +45,7 @@ class ShopBooks:
             "stock": ([self.units_sold], [len(self.sales)]),
             "points": (self.points.items(), [(name, 1) for name in committed]),
             "captures": ([name for name, _ in self._calls("captured")], list(committed)),
-            "holds": (self._calls("held") - self._calls("voided"), self._calls("captured")),
+            "holds": (self._calls("authorized") - self._calls("voided"), self._calls("captured")),
         }
         counted = {name: (Counter(found), Counter(right)) for name, (found, right) in books.items()}
         return {

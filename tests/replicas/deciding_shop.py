@@ -2,20 +2,14 @@
 
 import os
 from datetime import timedelta
-from pathlib import Path
 
+from card_files import CardFiles
 from psycopg import Connection
 from pydantic import BaseModel
 
 import raytx
-from raytx import Abort, App, Call, Flow, State, Subflow, Tx
+from raytx import Abort, App, Flow, State, Subflow, Tx
 
-ITEMS = 8
-STOCK_SCHEMA = f"""
-CREATE TABLE stock AS SELECT id, 0 AS sold FROM generate_series(0, {ITEMS - 1}) id;
-ALTER TABLE stock ADD PRIMARY KEY (id);
-CREATE TABLE sales (id serial PRIMARY KEY, name text NOT NULL)"""
-WALLETS_SCHEMA = "CREATE TABLE payments (sale int NOT NULL, name text NOT NULL)"
 # Every flow outlasts the faults, unless its caller sets a deadline.
 DEADLINE_MS = 600_000
 
@@ -62,24 +56,8 @@ class OrderPoints(raytx.SerializableService):
         return {name: state[name] for name in names if name in state}
 
 
-class CardFiles(raytx.Service):
-    """Leaves a file for each distinct call."""
-
-    name = "cards"
+class QuickCards(CardFiles):
     call_ms_max = 2_000
-
-    async def prepare_charge(self, call: Call, name: str) -> None:
-        _note(call, name, "held")
-
-    async def commit_charge(self, call: Call, name: str, result: None) -> None:
-        _note(call, name, "captured")
-
-    async def rollback_charge(self, call: Call, name: str, result: None) -> None:
-        _note(call, name, "voided")
-
-
-def _note(call: Call, name: str, what: str) -> None:
-    Path(os.environ["CHARGES"], f"{name} {call.reference} {what}").touch()
 
 
 stock = DecidingStock()
@@ -96,7 +74,7 @@ async def take_back(tx: Tx, basket: Basket) -> None:
     await tx.step("stock.sell", basket.extra("undone"))
 
 
-services = [stock, VotingWallets(), OrderPoints(), CardFiles(), Subflow(do=sell, undo=take_back)]
+services = [stock, VotingWallets(), OrderPoints(), QuickCards(), Subflow(do=sell, undo=take_back)]
 
 
 @Flow.define(services=services, deadline_ms=DEADLINE_MS)

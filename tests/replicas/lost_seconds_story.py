@@ -1,4 +1,4 @@
-"""One database fails over five times under load, and an operator follows the manual.
+"""One database fails over repeatedly under load, and an operator follows the manual.
 
 Run it by name, with -s to see the operator's answers.
 """
@@ -11,7 +11,6 @@ from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
-from pathlib import Path
 
 import pytest
 
@@ -21,12 +20,14 @@ from polling import WAIT_S, until
 from raytx import RaytxError, connect
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.testing.postgres_server import PostgresServer, url_of_all
-from replicas.paying_shop import SCHEMA
+from replicas.card_files import calls_in
 from replicas.programs import Program, say
+from samples import sample
 
-pytestmark = pytest.mark.needs_ray
-
-FAILOVERS = 5
+FAILOVERS = sample(2, long=5)
+ONE_PROCESS = pytest.param("--in-process", id="one process")
+ON_RAY = pytest.param("--foreground", marks=pytest.mark.needs_ray, id="Ray")
+SCHEMA = "CREATE TABLE orders (id text PRIMARY KEY, status text NOT NULL)"
 CUSTOMERS = 4
 # The pause of each customer between two orders.
 PAUSE_S = 0.05
@@ -82,8 +83,7 @@ class OneDatabase(ExitStack):
 def calls(what):
     """Return the provider's distinct keys of one kind of call, by order."""
     found = defaultdict(list)
-    for path in Path(os.environ["CHARGES"]).iterdir():
-        order, key, kind = path.name.split()
+    for order, key, kind in calls_in(os.environ["CHARGES"]):
         if kind == what:
             found[order].append(key)
     return found
@@ -240,12 +240,15 @@ def check_books(site, customers):
     return len(paid)
 
 
-@pytest.fixture(params=["--in-process", "--foreground"], ids=["one process", "Ray"])
+@pytest.fixture
 def start_site(request, postgres_installed, tmp_path, monkeypatch):
     with OneDatabase() as site:
         yield lambda **options: site.start(tmp_path, monkeypatch, request.param, **options)
 
 
+@pytest.mark.parametrize(
+    "start_site", sample([ONE_PROCESS], long=[ONE_PROCESS, ON_RAY]), indirect=True
+)
 def test_lossy_failovers_charge_no_card_twice_and_cancel_no_paid_order(start_site):
     site = start_site(is_lossless=False)
     customers = ImpatientCustomers(site)
@@ -261,6 +264,7 @@ def test_lossy_failovers_charge_no_card_twice_and_cancel_no_paid_order(start_sit
     assert operator.answers["not_served"] >= FAILOVERS
 
 
+@pytest.mark.parametrize("start_site", sample([ON_RAY], long=[ONE_PROCESS, ON_RAY]), indirect=True)
 def test_lossless_failovers_park_nothing(start_site):
     site = start_site(is_lossless=True)
     customers = ImpatientCustomers(site)

@@ -1,15 +1,13 @@
 """A shop whose tables share raytx's database. Its provider keeps books in files."""
 
-import os
 from datetime import timedelta
-from pathlib import Path
 
+from card_files import CardFiles
 from psycopg import Connection
 from pydantic import BaseModel
 
-from raytx import App, Call, DatabaseService, Event, Flow, Service, Tx
+from raytx import App, DatabaseService, Event, Flow, Tx
 
-SCHEMA = "CREATE TABLE orders (id text PRIMARY KEY, status text NOT NULL)"
 # Every flow outlasts a failover.
 DEADLINE_MS = 600_000
 paid = Event("paid", bool)
@@ -34,27 +32,12 @@ class OrderRows(DatabaseService):
         db.execute("UPDATE orders SET status = 'CANCELLED' WHERE id = %s", [order])
 
 
-class CardLedger(Service):
-    """Leaves a file for each distinct call, as a provider that honours idempotency keys."""
-
-    name = "cards"
+class PatientCards(CardFiles):
     call_ms_max = 20_000
-
-    async def prepare_charge(self, call: Call, order: str) -> None: ...
-
-    async def commit_charge(self, call: Call, order: str, result: None) -> None:
-        _note(call, order, "captured")
-
-    async def rollback_charge(self, call: Call, order: str, result: None) -> None:
-        _note(call, order, "voided")
-
-
-def _note(call: Call, order: str, what: str) -> None:
-    Path(os.environ["CHARGES"], f"{order} {call.reference} {what}").touch()
 
 
 store = OrderRows()
-cards = CardLedger()
+cards = PatientCards()
 
 
 @Flow.define(services=[store, cards], deadline_ms=DEADLINE_MS)

@@ -9,9 +9,9 @@ from replicas.deciding_books import ShopBooks
 OUTCOMES = {"gift-1": ("", 1), "refused-2": ("REFUSED", None)}
 SALES = [(1, "gift-1"), (2, "gift-1 gift"), (3, "refused-2 part"), (4, "refused-2 part undone")]
 CHARGES = [
-    ("gift-1", "a", "held"),
+    ("gift-1", "a", "authorized"),
     ("gift-1", "a", "captured"),
-    ("refused-2", "b", "held"),
+    ("refused-2", "b", "authorized"),
     ("refused-2", "b", "voided"),
 ]
 EXACT = ShopBooks(OUTCOMES, SALES, [(1, "gift-1")], 4, {"gift-1": 1}, CHARGES)
@@ -33,7 +33,7 @@ EXACT = ShopBooks(OUTCOMES, SALES, [(1, "gift-1")], 4, {"gift-1": 1}, CHARGES)
         ({"charges": CHARGES[:-1]}, {"holds"}),
         ({"charges": [*CHARGES, ("gift-1", "a", "voided")]}, {"holds"}),
         (
-            {"charges": [*CHARGES, ("gift-1", "c", "held"), ("gift-1", "c", "captured")]},
+            {"charges": [*CHARGES, ("gift-1", "c", "authorized"), ("gift-1", "c", "captured")]},
             {"captures"},
         ),
     ],

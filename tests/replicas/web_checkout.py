@@ -1,11 +1,11 @@
 """A checkout over two web banks and a provider, and a schedule that ticks once a minute."""
 
 import os
-from pathlib import Path
 
+from card_files import CardFiles
 from pydantic import BaseModel
 
-from raytx import App, Call, Flow, Schedule, Service, Tx, Web, WebService
+from raytx import App, Flow, Schedule, Tx, Web, WebService
 
 NAMES = ("east", "west")
 
@@ -25,26 +25,6 @@ class Bank(WebService):
         return web.send_all([add, enter])[1].json()["entry"]["id"]
 
 
-class Cards(Service):
-    """Leaves a file for each distinct call."""
-
-    name = "cards"
-    call_ms_max = 5_000
-
-    async def prepare_charge(self, call: Call, request: int) -> None:
-        _note(call, request, "authorized")
-
-    async def commit_charge(self, call: Call, request: int, result: None) -> None:
-        _note(call, request, "captured")
-
-    async def rollback_charge(self, call: Call, request: int, result: None) -> None:
-        _note(call, request, "voided")
-
-
-def _note(call: Call, number: int, what: str) -> None:
-    Path(os.environ["CHARGES"], f"{number} {call.reference}.{what}").touch()
-
-
 async def checkout(tx: Tx, order: Order) -> None:
     await tx.step("east.enter", order.number % 10)
     await tx.step("cards.charge", order.number)
@@ -55,7 +35,7 @@ async def tick(tx: Tx, order: Order) -> int:
     return order.number
 
 
-services = [*map(Bank, NAMES), Cards()]
+services = [*map(Bank, NAMES), CardFiles()]
 flows = [
     Flow(name=run.__name__, input=Order, run=run, services=services) for run in (checkout, tick)
 ]

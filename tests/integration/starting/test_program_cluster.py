@@ -1,11 +1,13 @@
 """Which Ray cluster a program's deployment runs on, and what `client.actor` does to it."""
 
 import os
+import shutil
 import subprocess
 import sys
 
 import pytest
 
+from manual import ROOT
 from polling import WAIT_S
 
 pytestmark = pytest.mark.needs_ray
@@ -17,21 +19,21 @@ from raytx import DefiniteError, connect
 
 logging.getLogger("raytx").addHandler(logging.StreamHandler(sys.stdout))
 own = ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False)
-with connect("private", app="desk:app") as client:
+with connect("private", app="tallies:app") as client:
     try:
         client.actor("log")
     except DefiniteError as error:
         print(error)
-with connect("shared", app="desk:app", address="auto") as client:
+with connect("shared", app="tallies:app", address="auto") as client:
     print(client.deployment.address == own["gcs_address"], bool(client.actor("log")))
-    print(client.submit("ring", {}).outcome().status)
+    print(client.submit("add", {}).outcome().status)
 print(ray.get(ray.remote(lambda: "Ray still runs").remote()))
 """
 UNDER_UV = """
 import ray
 from raytx import connect
 
-with connect("data", app="desk:app") as client:
+with connect("data", app="tallies:app") as client:
     client.actor("log")
     print(dict(ray.get_runtime_context().runtime_env))
 print(ray._private.ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV)
@@ -46,7 +48,7 @@ def raytx(*words):
     subprocess.run(command, capture_output=True, check=True)
 
 os.dup2(1, 2)
-raytx("up", "--app", "desk:app", "--no-dashboard")
+raytx("up", "--app", "tallies:app", "--no-dashboard")
 with connect("data", start=False) as client:
     try:
         handle = client.actor("log")
@@ -59,21 +61,10 @@ with connect("data", start=False) as client:
         time.sleep(0.2)
 print("still running")
 """
-APP = """
-from pydantic import BaseModel
-from raytx import App, Flow, Tx
-
-class Bell(BaseModel): ...
-
-@Flow.define(services=[])
-async def ring(tx: Tx, bell: Bell) -> None: ...
-
-app = App(flows=[ring])
-"""
 
 
 def output_of(folder, program, command, executable=None):
-    (folder / "desk.py").write_text(APP)
+    shutil.copy(ROOT / "tests/replicas/tallies.py", folder)
     (folder / "program.py").write_text(program)
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     # Without this file in the home directory, Ray asks cloud providers where it is running.

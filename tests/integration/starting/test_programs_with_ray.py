@@ -8,6 +8,7 @@ no head.
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -16,26 +17,10 @@ from typing import Any
 
 import pytest
 
+from manual import ROOT
 from polling import WAIT_S
 from system.deploy.small_deployment import SmallDeployment
 
-APP = """
-from pydantic import BaseModel
-from raytx import App, Saga, Service, Step
-
-class Visit(BaseModel):
-    guest: str
-
-class Door(Service):
-    name = "door"
-
-    def prepare_open(self, state, request: Visit) -> Visit: return request
-    def commit_open(self, state, request: Visit, result: Visit) -> None: ...
-    def rollback_open(self, state, request: Visit, result: Visit) -> None: ...
-
-step = Step(name="open", service="door", request=lambda c: c.input, compensation="shut")
-app = App(services=[Door()], flows=[Saga(name="visit", input=Visit, steps=[step])])
-"""
 PROGRAM = '''
 import asyncio, code, contextlib, io, json, logging, os, signal, sys, threading
 from pathlib import Path
@@ -45,8 +30,8 @@ def surroundings():
     logs = [(log.level, log.handlers[:]) for log in (logging.root, logging.getLogger("ray"))]
     return dict(os.environ), os.getcwd(), handlers, logs, sys.excepthook, sys.stdout, sys.stderr
 
-def visit():
-    return own.submit("visit", {"guest": "ann"}).outcome(60).committed
+def add():
+    return own.submit("add", {}).outcome(60).committed
 
 def tell(**facts):
     """Report to the test, and wait until it has the other program's report too."""
@@ -56,8 +41,8 @@ def tell(**facts):
 before = surroundings()
 from raytx import DefiniteError, connect
 tell()
-own = connect("own", app="door:app")
-tell(started=own.deployment.owned, run=own.deployment.run, placed=visit())
+own = connect("own", app="tallies:app")
+tell(started=own.deployment.owned, run=own.deployment.run, placed=add())
 if not own.deployment.owned:
     sys.exit()
 found = {"surroundings after connect": surroundings() == before}
@@ -84,7 +69,7 @@ def in_a_task(data="data"):
 @ray.remote(num_cpus=0)
 def with_the_drivers(client, app):
     with client, connect("own", app=app) as second:
-        handles = [each.submit("visit", {"guest": "bob"}) for each in (client, second)]
+        handles = [each.submit("add", {}) for each in (client, second)]
         return all(handle.outcome(60).committed for handle in handles)
 
 @ray.remote(num_cpus=0)
@@ -157,7 +142,7 @@ found |= {
     "a path through the parent": ray.get(in_a_task.remote(Path("../program/data"))),
     "a relative path is refused": without_the_drivers_directory(),
     "client and app as arguments": ray.get(with_the_drivers.remote(own, own.deployment.app)),
-    "the embedded deployment beside Ray": visit(),
+    "the embedded deployment beside Ray": add(),
     "prints beside the deployment": is_heard("first words")}
 own.close()
 found |= {
@@ -185,7 +170,7 @@ def report_of(program: subprocess.Popen[str]) -> dict[str, Any]:
 def test_two_programs_share_a_deployment_and_ray_tasks_can_place_orders(tmp_path: Path) -> None:
     where = tmp_path / "program"
     where.mkdir()
-    (where / "door.py").write_text(APP)
+    shutil.copy(ROOT / "tests/replicas/tallies.py", where)
     (where / "program.py").write_text(PROGRAM)
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with ExitStack() as stack:
