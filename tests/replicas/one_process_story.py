@@ -28,8 +28,11 @@ from raytx.testing.postgres_server import PostgresServer
 from replicas import rollout_shop
 from replicas.programs import PATIENCE_S, Program, WebTier, path_of, say
 from replicas.rollout_orders import RolloutShop
+from samples import sample
 from signals import send_signal
 from tests.earlier_releases import PREVIOUS, PREVIOUS_VERSION, source_of
+
+pytestmark = pytest.mark.needs_ray
 
 MEGABYTES_MAX = 200
 IN_PROCESS = "--in-process"
@@ -248,15 +251,18 @@ def roll_back_from_ray(shop):
     shop.site.roll_out(2)
 
 
-STEPS = (
-    take_over_from_the_previous_release,
-    kill,
-    freeze,
-    roll_out,
-    try_an_unfit_release,
-    restart_postgres,
-    roll_out_to_ray,
-    roll_back_from_ray,
+STEPS = sample(
+    (take_over_from_the_previous_release, freeze, try_an_unfit_release, restart_postgres),
+    long=(
+        take_over_from_the_previous_release,
+        kill,
+        freeze,
+        roll_out,
+        try_an_unfit_release,
+        restart_postgres,
+        roll_out_to_ray,
+        roll_back_from_ray,
+    ),
 )
 
 

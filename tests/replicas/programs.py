@@ -12,8 +12,10 @@ from pathlib import Path
 from manual import ROOT
 from polling import until
 from raytx.loadgen.chaos.ray_cluster import free_port
+from samples import sample
 
 PATIENCE_S = 300
+WEB_WORKERS = sample("2", long="4")
 
 
 def say(text):
@@ -75,7 +77,14 @@ class WebTier:
 
     def deploy(self, version):
         number = self._socket.fileno()
-        command = ["gunicorn", "-b", f"fd://{number}", "-w", "4", f"front_desk:{self._name}()"]
+        command = [
+            "gunicorn",
+            "-b",
+            f"fd://{number}",
+            "-w",
+            WEB_WORKERS,
+            f"front_desk:{self._name}()",
+        ]
         command += ["--timeout", str(PATIENCE_S)]
         variables = self._site.paths[version]
         old = self._running

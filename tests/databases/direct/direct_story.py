@@ -23,17 +23,21 @@ from databases import direct_shop
 from databases.bank_runs import kill, rows_of
 from databases.dialects import OnMysql, sql
 from databases.direct_shop import ITEMS, PAYMENTS, SCHEMA, UNITS, Order, at_provider
-from integration.user_programs import kill_deployment, run
+from integration.user_programs import kill_deployment, run_raytx
 from polling import WAIT_S, until
 from raytx import connect
 from raytx.testing.postgres_server import PostgresServer
+from samples import sample
 from silencing_proxy import SilencingProxy, socket_of
 
 pytestmark = pytest.mark.needs_ray
 
 CALLERS = 8
 ORDERS_BETWEEN_FAULTS = 16
-VICTIMS = ("worker", "service-catalog", "shard-0", "service-ordering", "log", "service-acquirer")
+VICTIMS = sample(
+    ("worker", "shard-0", "service-ordering"),
+    long=("worker", "service-catalog", "shard-0", "service-ordering", "log", "service-acquirer"),
+)
 JOURNALS = {
     "": ["created", "taken", "paid"],
     "DECLINED": ["created", "taken", "DECLINED", "returned"],
@@ -206,7 +210,7 @@ def pair(request, postgres_installed):
 @pytest.fixture
 def raytx(pair, tmp_path, monkeypatch):
     def command(*words):
-        return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
+        return run_raytx(code, *words, "--data", tmp_path / "data")
 
     code = tmp_path / "code"
     code.mkdir()
@@ -230,7 +234,7 @@ def test_the_books_are_exact_and_a_dead_deployment_locks_no_row(pair, raytx, tmp
             for victim in VICTIMS:
                 kill(client, victim)
                 load.await_orders()
-            for are_delivered in (True, False) * 3:
+            for are_delivered in (True, False) * sample(1, long=3):
                 cuts[are_delivered] += cut_commits(pair, are_delivered=are_delivered)
                 load.await_orders()
             raytx("reload")

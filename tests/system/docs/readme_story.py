@@ -11,12 +11,25 @@ import sys
 from pathlib import Path
 
 import httpx2
+import pytest
 
 from child_processes import ChildProcess
 from manual import ROOT, Manual, blocks
 from manual_shell import Shell, shows
 from polling import WAIT_S, until
+from samples import sample
 
+pytestmark = pytest.mark.needs_ray
+
+# The short form's edits to the commands. The gate runs all quick tests anyway.
+SHORTER = {
+    "&& pytest": "&& pytest tests/smoke",
+    "--rate 200 --duration 60": "--rate 20 --duration 8",
+    "10s..20s:": "1s..2s:",
+    "30s:kill": "3s:kill",
+    "40s..50s:": "4s..8s:",
+    "--data fault-data": "--data fault-data --in-process",
+}
 # What each row of the shop's table promises, by its topic.
 SIGNS = {
     "orchestration": r"(?s)reserve.*authorize.*ship.*notify",
@@ -35,11 +48,17 @@ SIGNS = {
 }
 
 
+def shortened(command):
+    for shown, used in sample(SHORTER, long={}).items():
+        command = command.replace(shown, used)
+    return command
+
+
 def follow_commands(shell, page):
     for block in blocks("console", page):
         joined = block.replace("\\\n", "")
         for command, shown in re.findall(r"(?ms)^\$ ([^\n]*)\n(.*?)(?=^\$ |\Z)", joined):
-            printed = shell.run(command)
+            printed = shell.run(shortened(command))
             assert shows(printed, shown), f"{command}\n{printed}"
 
 
@@ -48,7 +67,7 @@ def follow_table(shell, page):
     assert [topic for topic, _, _ in rows] == list(SIGNS)
     for topic, file, command in rows:
         assert (shell.folder / file).is_file()
-        printed = shell.run(command)
+        printed = shell.run(shortened(command))
         assert re.search(SIGNS[topic], printed), f"{command}\n{printed}"
 
 
