@@ -15,12 +15,18 @@ import ray
 from integration.shop import POOR, Shop, order
 from polling import WAIT_S, until
 from raytx import DefiniteError, Settings
+from samples import sample
 from signals import send_signal
 
-pytestmark = pytest.mark.needs_ray
+pytestmark = [pytest.mark.needs_ray, pytest.mark.gate_on_ray]
 
 ORDERS = 300
-ROLES = ["orchestrator", "log", "inventory", "payment", "shipping", "notification"]
+ROLES = [
+    "orchestrator",
+    "log",
+    "payment",
+    *sample([], long=["inventory", "shipping", "notification"]),
+]
 
 
 def successor(shop: Shop, role: str, killed: int) -> dict[str, Any]:

@@ -2,7 +2,8 @@
 
 import json
 import uuid
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from functools import cache
 
 import psutil
 import pytest
@@ -15,34 +16,58 @@ from raytx import DefiniteError, FaultSettings, Settings, connect
 from raytx.definitions.settings import Transport
 from raytx.deploy.connection.rehearsal import count_strikes, end_fault, start_fault
 from raytx.wire.timed_faults import FaultKind, TimedFault
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
 LONG_MS = WAIT_S * 1_000
-ACTORS = ["log", "shard-0", "service-payment"]
+ONE_PROCESS = "one process"
+ON_RAY = [pytest.mark.needs_ray, pytest.mark.gate_on_ray]
+CUTS = [
+    (actor, kind)
+    for actor in ("log", "shard-0", "service-payment")
+    for kind in (FaultKind.PARTITION, FaultKind.LOST_REPLIES)
+]
+
+pytestmark = pytest.mark.gate_on_postgres
+
+
+def on_ray(transport, *values):
+    return pytest.param(transport, *values, marks=ON_RAY)
+
+
+@pytest.fixture(scope="module")
+def shops(tmp_path_factory):
+    """Return a function that opens the shop of a set-up, once for all tests."""
+
+    @cache
+    def shop_of(set_up, url=None):
+        if set_up == ONE_PROCESS:
+            opened = open_shop(url, Settings(rehearsal=True), in_process=True)
+            stack.callback(opened.client.close)
+            return opened
+        settings = Settings(rehearsal=True, transport=set_up)
+        return stack.enter_context(
+            closing(open_shop(tmp_path_factory.mktemp("shop") / "data", settings))
+        )
+
+    with ExitStack() as stack:
+        yield shop_of
 
 
 @pytest.fixture(
-    scope="module",
     params=[
-        on_postgres("one process"),
-        pytest.param(Transport.DIRECT, marks=pytest.mark.needs_ray),
-        pytest.param(Transport.RAY, marks=pytest.mark.needs_ray),
-    ],
+        on_postgres(ONE_PROCESS),
+        on_ray(Transport.DIRECT),
+        *sample([], long=[on_ray(Transport.RAY)]),
+    ]
 )
-def shop(request, tmp_path_factory):
+def shop(request, shops):
     """A shop in a rehearsal: in one process on PostgreSQL, or on Ray with either transport."""
-    with ExitStack() as stack:
-        if request.param == "one process":
-            data = f"{request.getfixturevalue('postgres').url}&schema=timed_faults"
-            opened = open_shop(data, Settings(rehearsal=True), in_process=True)
-            stack.callback(opened.client.close)
-        else:
-            request.getfixturevalue("head")
-            data = tmp_path_factory.mktemp("shop") / "data"
-            opened = open_shop(data, Settings(rehearsal=True, transport=request.param))
-            stack.callback(opened.close)
-        yield opened
+    if request.param == ONE_PROCESS:
+        return shops(ONE_PROCESS, f"{request.getfixturevalue('postgres').url}&schema=timed_faults")
+    request.getfixturevalue("head")
+    return shops(request.param)
 
 
 def new_fault(actor, kind, **values):
@@ -81,8 +106,16 @@ def restart(shop, name):
     )
 
 
-@pytest.mark.parametrize("kind", [FaultKind.PARTITION, FaultKind.LOST_REPLIES])
-@pytest.mark.parametrize("actor", ACTORS)
+@pytest.mark.parametrize(
+    ("shop", "actor", "kind"),
+    [
+        *(on_postgres(ONE_PROCESS, *cut) for cut in CUTS),
+        # The two samples share the cuts between them, and each has both kinds.
+        *(on_ray(Transport.DIRECT, *cut) for cut in sample([CUTS[0], CUTS[3], CUTS[4]], long=CUTS)),
+        *(on_ray(Transport.RAY, *cut) for cut in sample([CUTS[1], CUTS[2], CUTS[5]], long=CUTS)),
+    ],
+    indirect=["shop"],
+)
 def test_an_order_waits_for_a_partition_to_heal(shop, actor, kind):
     before = reconnections(shop)
     fault = new_fault(actor, kind)
