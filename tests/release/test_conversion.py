@@ -20,6 +20,7 @@ from raytx.storage.migrations.sqlite_steps import LOG_MIGRATIONS, STORE_MIGRATIO
 from raytx.wire.runs import of_fence
 from release import reading
 from release.postgres_dumps import restore
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -105,6 +106,7 @@ def test_a_start_announces_the_conversion_beforehand_and_once(older, monkeypatch
 
 
 @pytest.mark.needs_ray
+@pytest.mark.parametrize("older", [*sample([], long=["directory"]), on_postgres("postgres")], indirect=True)
 def test_a_start_that_fails_in_an_actor_converts_nothing(older, tmp_path, monkeypatch, caplog):
     (folder := tmp_path / "app").mkdir()
     (folder / "fails_in_actors.py").write_text(FAILS_IN_ACTORS)

@@ -23,15 +23,23 @@ from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.testing.postgres_server import PostgresServer
+from samples import sample
 from signals import innermost_pid, send_signal
 from tests import food_orders, kitchen_app
 from tests.served_apps import served
 
-ORDERS = int(os.environ.get("ORDERS", "48"))
+ORDERS = int(os.environ.get("ORDERS", sample("24", long="48")))
 PATIENCE_S = 600
 # What happens to each order in turn, and the code with which it must end.
 FATES = {"accept": "", "reject": "REJECTED", "cancel": "E_CANCELLED", "expire": "E_WAIT_TIMEOUT"}
-KILLED = ("open_order", "shard", "orders", "log", "kitchen", "open_order")
+# The actor that each round kills, or the way in which it loses the active replica.
+FAULTS = sample(
+    ("open_order", "shard", FaultKind.NODE, FaultKind.ROLLOUT),
+    long=(
+        *("open_order", "shard", "orders", FaultKind.NODE),
+        *("log", "kitchen", "open_order", FaultKind.ROLLOUT),
+    ),
+)
 BUSY = "SELECT count(*) FROM pg_prepared_xacts"
 
 
@@ -130,14 +138,13 @@ def _has_pid(process, pid):
 
 @pytest.mark.needs_ray
 def test_rows_and_holds_match_the_outcomes(postgres_installed, tmp_path, monkeypatch):
-    faults = [*KILLED[:3], FaultKind.NODE, *KILLED[3:], FaultKind.ROLLOUT]
     waiting = []
     with FoodRun(tmp_path, monkeypatch) as run:
-        for number, fault in enumerate(faults):
+        for number, fault in enumerate(FAULTS):
             if fault is FaultKind.ROLLOUT:
                 run.replicas.releases.write_next()
                 run.replicas.add()
-            count = ORDERS * (number + 1) // len(faults) - len(run.fates)
+            count = ORDERS * (number + 1) // len(FAULTS) - len(run.fates)
             # The fault meets the subflows of new orders, and the ends of earlier orders.
             placed = run.place(count)
             answers = run.decide(waiting)

@@ -3,13 +3,16 @@
 import pytest
 
 from databases.restore_drill import book_errors, damaged_shop, recover_and_check
+from samples import sample
 
 
 @pytest.mark.usefixtures("postgres_installed")
 @pytest.mark.parametrize(
     "mode",
-    [["--in-process"], pytest.param([], marks=pytest.mark.needs_ray)],
-    ids=["process", "ray"],
+    [
+        pytest.param(["--in-process"], id="process"),
+        *sample([], long=[pytest.param([], marks=pytest.mark.needs_ray, id="ray")]),
+    ],
 )
 def test_the_printed_steps_lead_to_exact_books(mode, tmp_path, monkeypatch):
     with damaged_shop(tmp_path, monkeypatch, 20, *mode) as drill:

@@ -7,6 +7,7 @@ import pytest
 from pydantic import BaseModel
 
 from hazard_modes import HazardMode, check_no_warning, check_refusal
+from integration.shop import running
 from polling import until
 from raytx import (
     Abort,
@@ -194,8 +195,15 @@ def test_an_unstored_change_fails_a_scenario_and_the_contract_check(mode):
 
 
 @pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.needs_ray)])
-def test_an_unstored_change_aborts_its_order(tmp_path, in_process):
-    with connect(tmp_path, app=f"{__name__}:plain_app", in_process=in_process) as client:
+def test_an_unstored_change_aborts_its_order(request, tmp_path, in_process):
+    app = f"{__name__}:plain_app"
+    if not in_process:
+        request.getfixturevalue("head")
+    with (
+        connect(tmp_path, app=app, in_process=True)
+        if in_process
+        else running(tmp_path, app) as client
+    ):
         outcome = client.submit("errand", Errand(way="counter.forget")).applied().answer()
         assert client.query("counter", "n").answer() == 0
     check_refusal("counter.unstored_change", outcome.message, HERE)

@@ -18,10 +18,12 @@ import psutil
 import pytest
 
 from app_folders import in_own_folder
+from forked_commands import run_command
 from manual import ROOT, block_with
 from polling import until
 from raytx import Settings, connect
 from raytx.loadgen.chaos.find_processes import Targets
+from samples import sample
 from signals import send_signal
 
 pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("postgres_installed")]
@@ -101,7 +103,7 @@ ROUND = [
 ]
 
 
-@pytest.mark.parametrize("app", ["checkout:app", "integration.open_shop:app"])
+@pytest.mark.parametrize("app", [*sample([], long=["checkout:app"]), "integration.open_shop:app"])
 def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path, monkeypatch, app):
     def place(order):
         handle = client.submit("checkout", order, key=order.reference, deadline_ms=600_000)
@@ -132,5 +134,4 @@ def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path, mon
     # The comparison notices an order too many, and one too few.
     for wrong in (committed[1:], [*committed, orders[3]]):
         assert len(list(shop.books.problems(shop.running, wrong))) == 5
-    audit = [sys.executable, "-m", "raytx.cli.main", "audit", "--data", data]
-    assert subprocess.run(audit, check=False).returncode == 0
+    assert run_command("audit", "--data", data).returncode == 0

@@ -10,6 +10,7 @@ from integration.shop import APP, order
 from polling import WAIT_S, until
 from raytx import Settings, connect
 from raytx.patience import stretched
+from samples import sample
 from signals import send_signal
 
 pytestmark = pytest.mark.needs_ray
@@ -75,7 +76,7 @@ def test_a_partitioned_actor_is_not_replaced(client):
     assert pids(client) == before
 
 
-@pytest.mark.parametrize("name", ["service-payment", "log"])
+@pytest.mark.parametrize("name", sample(["log"], long=["service-payment", "log"]))
 def test_a_frozen_actor_is_replaced(client, name):
     before = pids(client)
     # The supervisor must have heard from the actor once.

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from itertools import product
 
 import pytest
 import ray
@@ -13,6 +14,7 @@ from integration.user_programs import run
 from manual import EXAMPLES
 from polling import WAIT_S, until
 from raytx.loadgen.chaos.ray_cluster import free_port
+from samples import sample
 
 pytestmark = pytest.mark.needs_ray
 
@@ -66,6 +68,7 @@ def await_workers():
         is_serving = all(one["state"] == "serving" for one in statuses)
         if is_serving and outcome.committed and outcome.value[1] in workers:
             return outcome.value[0]
+        time.sleep(0.2)
 
 def kill(*names):
     for handle in [client.actor(name) for name in names]:
@@ -161,8 +164,13 @@ def test_all_actors_of_a_replica_are_replaced(run_beside_up, postgres_url):
     assert output == ["SIMULATED_DECLINE", "E_TIMEOUT", "True", "0", "E_UNREACHABLE"]
 
 
-@pytest.mark.parametrize("place", ["directory", "postgres"])
-@pytest.mark.parametrize("cluster", ["private", "joined"])
+@pytest.mark.parametrize(
+    ("cluster", "place"),
+    sample(
+        [("joined", "postgres")],
+        long=list(product(["private", "joined"], ["directory", "postgres"])),
+    ),
+)
 def test_actors_are_replaced_around_reloads_but_not_after_a_stop(
     run_beside_up, postgres_url, tmp_path, place, cluster
 ):

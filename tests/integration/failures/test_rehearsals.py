@@ -29,6 +29,7 @@ from raytx import (
 )
 from raytx.storage.engines import place_at
 from raytx.wire.statuses import read_statuses
+from samples import sample
 from signals import send_signal
 
 REHEARSAL = Settings(rehearsal=True)
@@ -38,11 +39,15 @@ BOOKS = {
     "stock": [{"sku": "85123A", "quantity": 1_000}],
     "accounts": [{"account": "13047", "amount_minor": 1_000_000}],
 }
+ONE_PROCESS = "one process"
+SERIALIZABLE = "raytx.actors.shop.serializable:app"
 
 
-@pytest.fixture(
-    params=[on_postgres("one process"), pytest.param("Ray", marks=pytest.mark.needs_ray)]
-)
+def on_ray(*values):
+    return pytest.param("Ray", *values, marks=pytest.mark.needs_ray)
+
+
+@pytest.fixture(params=[on_postgres(ONE_PROCESS), on_ray()])
 def start(request, tmp_path):
     """Start a stocked shop, always on the same data: in PostgreSQL, or on Ray in a directory."""
     if request.param == "Ray":
@@ -120,7 +125,16 @@ def test_switched_faults_outlast_a_kill_but_not_the_start(start):
         assert not code_of_order(client)
 
 
-@pytest.mark.parametrize("app", [APP, "raytx.actors.shop.serializable:app"])
+@pytest.mark.parametrize(
+    ("start", "app"),
+    [
+        on_postgres(ONE_PROCESS, APP),
+        on_postgres(ONE_PROCESS, SERIALIZABLE),
+        on_ray(APP),
+        *sample([], long=[on_ray(SERIALIZABLE)]),
+    ],
+    indirect=["start"],
+)
 def test_a_simulated_delay_is_named_and_can_keep_an_order_open_for_a_kill(start, app):
     with start(REHEARSAL, app) as client:
         client.set_faults("inventory", SLOW)
@@ -151,6 +165,9 @@ def test_a_service_that_crashes_at_every_step_can_be_switched_back(start):
         assert not active_faults(client)
 
 
+@pytest.mark.parametrize(
+    "start", [on_postgres(ONE_PROCESS), *sample([], long=[on_ray()])], indirect=True
+)
 def test_a_second_connect_says_which_settings_do_not_apply(start, caplog):
     settings = Settings(faults={"shipping": DECLINE})
     with start(settings) as client, caplog.at_level(logging.WARNING):
@@ -163,7 +180,6 @@ def test_a_second_connect_says_which_settings_do_not_apply(start, caplog):
             connect(start.data, settings=settings)
 
 
-@pytest.mark.needs_ray
 @pytest.mark.parametrize("ending", [None, signal.SIGINT, signal.SIGTERM])
 def test_a_load_leaves_the_faults_as_it_found_them(postgres_url, ending):
     found = {"payment": {"latency_ms": 1}}

@@ -7,7 +7,7 @@ import pytest
 
 from integration.failures.hotel_desk import APP, let_arrive, run, start, still_open
 from integration.hotel_app import Stay
-from integration.set_ups import SET_UPS, deployed
+from integration.set_ups import ON_RAY_AT_NIGHT, SET_UPS, deployed
 from polling import WAIT_S, until
 from signals import send_signal
 
@@ -59,7 +59,7 @@ def test_both_forms_of_rollback_leave_no_room(set_up, request, tmp_path):
         assert len(set(by_id["lost"].calls(kind))) == 1
 
 
-@pytest.mark.parametrize("set_up", SET_UPS[:2])
+@pytest.mark.parametrize("set_up", ON_RAY_AT_NIGHT)
 def test_a_rollback_that_goes_by_its_request_spares_a_later_order(set_up, request, tmp_path):
     with deployed(APP, set_up, request) as client:
         books = start(client, "by_request", tmp_path, "lost")

@@ -12,6 +12,7 @@ from integration.outage_app import KEYS_KEPT_MS, Order
 from integration.set_ups import SET_UPS, deployed
 from polling import WAIT_S, until
 from raytx import Settings, TransactionQuery
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -93,7 +94,7 @@ def test_a_long_outage_parks_only_the_calls_that_may_have_been_sent(set_up, requ
     assert sorted(bank.effects) == ["charge/declaring/patient", "pay_out/declaring/payout"]
 
 
-@pytest.mark.parametrize("set_up", SET_UPS)
+@pytest.mark.parametrize("set_up", sample(SET_UPS[1:], long=SET_UPS))
 def test_nobody_pays_twice_if_a_second_request_cannot_connect(set_up, request):
     with (
         Bank() as bank,

@@ -9,8 +9,7 @@ from integration.console_story import APP, Story
 from integration.shop import running
 from polling import WAIT_S, until
 from raytx import Settings, connect
-
-pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("browser_installed")]
+from samples import sample
 
 
 def tell_story(client, folder):
@@ -24,13 +23,18 @@ def tell_story(client, folder):
         Story(page, client, folder / "data", folder).tell()
 
 
-def test_an_operators_day_in_one_process(tmp_path):
-    with connect(tmp_path / "data", app=APP, in_process=True) as client:
-        tell_story(client, tmp_path)
-
-
-def test_an_operators_day_on_ray_with_two_shards(head, tmp_path):
-    with running(tmp_path / "data", APP, Settings(shards=2)) as client:
+@pytest.mark.usefixtures("browser_installed")
+@pytest.mark.parametrize(
+    "set_up",
+    ["in one process", *sample([], long=[pytest.param("on Ray", marks=pytest.mark.needs_ray)])],
+)
+def test_an_operators_day(set_up, request, tmp_path):
+    if set_up == "on Ray":
+        request.getfixturevalue("head")
+        deployment = running(tmp_path / "data", APP, Settings(shards=2))
+    else:
+        deployment = connect(tmp_path / "data", app=APP, in_process=True)
+    with deployment as client:
         tell_story(client, tmp_path)
 
 

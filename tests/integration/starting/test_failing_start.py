@@ -10,6 +10,7 @@ from integration import versions_app
 from raytx.deploy.supervisor.deployment import _modules, start_deployment
 from raytx.errors import DefiniteError, ErrorCode
 from raytx.storage.data_directory import DataDirectory
+from samples import sample
 
 
 @pytest.mark.parametrize(
@@ -17,7 +18,8 @@ from raytx.storage.data_directory import DataDirectory
     [
         ("raises", r"main thread.*fails_in_actors.py, line \d+, in __init__: signal.signal"),
         ("exits", r"SystemExit: no licence .*fails_in_actors.py, line \d+"),
-        ("dies", "the process exits while importing the app"),
+        # `test_app_import_in_workers.py` has this case on a private head.
+        *sample([], long=[("dies", "the process exits while importing the app")]),
     ],
 )
 @pytest.mark.needs_ray

@@ -17,7 +17,7 @@ from pydantic import BaseModel, Field, SecretStr, create_model
 
 from integration import batch_app, invoices_app
 from integration.invoices_app import Card, Invoice, Note, Tier, Transfer, bill, prices
-from integration.set_ups import SET_UPS, deployed
+from integration.set_ups import ON_RAY_AT_NIGHT, SET_UPS, deployed
 from integration.without_app import without_app
 from polling import WAIT_S, until
 from raytx import (
@@ -59,6 +59,8 @@ INPUTS = [
     ANN | {"notes": {"z": (1, 2), "a": Decimal("1.0"), "set": {3}, "raw": b"x", "map": {1: None}}},
 ]
 
+on_ray_at_night = pytest.mark.parametrize("client", ON_RAY_AT_NIGHT, indirect=True)
+
 
 @pytest.fixture(params=SET_UPS[:2])
 def client(request):
@@ -72,6 +74,7 @@ def stored(client, key):
     return begun.input, begun.fingerprint
 
 
+@on_ray_at_night
 def test_an_input_has_one_fingerprint_in_either_order(client):
     def submit_all(client, prefix, inputs=INPUTS, wait_s=WAIT_S):
         handles = [client.submit("bill", one, key=f"{prefix}{n}") for n, one in enumerate(inputs)]
@@ -136,6 +139,7 @@ def test_a_validator_that_ends_the_shard_fails_only_its_own_submit(request):
         assert without_app(submit_both, client)
 
 
+@on_ray_at_night
 def test_every_request_by_name_needs_no_app(client):
     def use(data):
         with connect(data, start=False) as joined:
@@ -190,6 +194,7 @@ def test_a_batch_is_started_watched_and_cancelled_without_the_app(tmp_path):
         assert without_app(use, client, night) == (1, {"DECLINED": 1, "E_CANCELLED": 2})
 
 
+@on_ray_at_night
 def test_a_forked_client_needs_no_app(client):
     def fork(data):
         with connect(data, start=False) as joined:
@@ -200,6 +205,7 @@ def test_a_forked_client_needs_no_app(client):
     assert without_app(fork, client.deployment.place.data) == 0
 
 
+@on_ray_at_night
 def test_a_program_that_has_imported_the_app_validates_at_once(client):
     with connect(client.deployment.place.data, start=False) as joined:
         with pytest.raises(DefiniteError, match="customerId"):

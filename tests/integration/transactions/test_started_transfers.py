@@ -10,13 +10,15 @@ import pytest
 from integration.shop import running
 from integration.transfers_app import Transfer, app
 from polling import WAIT_S, until
-from raytx import Settings
+from raytx import Settings, TransactionQuery
 from raytx.admin.audit.auditor import audit
+from samples import sample
 from signals import send_signal
 
 APP = "integration.transfers_app:app"
-TRANSFERS = 500
-KILL_EVERY = 50
+TRANSFERS = sample(150, long=500)
+# The short form kills each of the five actors once.
+KILL_EVERY = sample(30, long=50)
 ACCOUNTS = [f"account {number}" for number in range(10)]
 
 
@@ -40,6 +42,7 @@ def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_pa
             starts.append(client.start("send", transfer, key=str(number)))
         for start in starts:
             start.answer(WAIT_S)
+        assert client.transactions(TransactionQuery(state="open", limit=1)).answer(WAIT_S)
         for number in range(TRANSFERS):
             if number % KILL_EVERY == 0:
                 actors = until(pids)

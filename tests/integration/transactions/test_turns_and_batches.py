@@ -6,7 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from integration.batch_app import lines
-from integration.set_ups import SET_UPS, deployed
+from integration.set_ups import ON_RAY_AT_NIGHT, SET_UPS, deployed
 from polling import WAIT_S, until
 from raytx import DefiniteError, Settings, TransactionQuery
 from raytx.cli.main import cli
@@ -52,6 +52,7 @@ def test_a_turn_lasts_until_an_earlier_step_is_committed(agency):
     assert agency.calls() == ["authorize alps", "capture alps", "refund alps"]
 
 
+@pytest.mark.parametrize("agency", ON_RAY_AT_NIGHT, indirect=True)
 def test_tx_now_advances_with_a_turn_and_an_answer_and_is_replayed_after_a_wait(agency):
     def now_ms():
         return time.time_ns() // 1_000_000
@@ -73,6 +74,7 @@ def test_tx_now_advances_with_a_turn_and_an_answer_and_is_replayed_after_a_wait(
     assert queued_ms <= granted_ms <= unanswered_ms <= paid_ms <= asleep_ms
 
 
+@pytest.mark.parametrize("agency", ON_RAY_AT_NIGHT, indirect=True)
 def test_a_holder_with_a_caller_keeps_its_place_at_the_provider(agency):
     (agency.folder / "slow").touch()
     names = [f"tour{number}" for number in range(6)]
