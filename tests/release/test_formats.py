@@ -125,7 +125,6 @@ def test_an_old_directory_opens_finishes_its_transactions_and_accepts_new_ones(
 
 
 @pytest.mark.parametrize("name", DUMPS)
-@pytest.mark.needs_ray
 def test_an_old_dump_opens_finishes_its_transactions_and_accepts_new_ones(
     name: str, postgres
 ) -> None:

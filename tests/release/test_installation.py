@@ -106,7 +106,6 @@ def test_an_installed_wheel_writes_the_same_projects_as_a_clone(project, has_lin
         assert all(written[file].endswith(text) for file, text in example.files().items())
 
 
-@pytest.mark.needs_ray
 @pytest.mark.usefixtures("postgres_installed")
 def test_the_projects_of_an_installed_wheel_pass_their_tests(tmp_path):
     installed = tmp_path / "installed"

@@ -14,12 +14,13 @@ from release.folders import PINNED
 from release.older_projects import renew_code
 from release.projects import DATA, KINDS, RAYTX, buy, listed, unpacked
 from release.stored_formats import lost
+from samples import sample
 
-pytestmark = pytest.mark.needs_ray
 RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", "a74f8558", PINNED]
+PROJECTS = sample([(RELEASES[0], "postgres"), (PINNED, "state")], long=[(release, kind) for release in RELEASES for kind in KINDS])
 
 
-@pytest.fixture(params=[(release, kind) for release in RELEASES for kind in KINDS], ids="-".join)
+@pytest.fixture(params=PROJECTS, ids="-".join)
 def project(request, tmp_path, postgres_installed):
     release, kind = request.param
     with unpacked(release, kind, tmp_path) as folder:

@@ -10,7 +10,6 @@ from replicas.programs import Replicas
 APP = "integration.payouts_app:app"
 
 
-@pytest.mark.needs_ray
 def test_a_takeover_neither_repeats_the_payout_nor_lets_a_cancel_through(postgres_url, tmp_path):
     bank = BankFolder(tmp_path)
     bank.switch("garbled", on=True)

@@ -11,7 +11,7 @@ from polling import WAIT_S, until
 from raytx import connect
 from replicas.programs import Replicas
 
-pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("browser_installed")]
+pytestmark = pytest.mark.usefixtures("browser_installed")
 
 
 def test_the_console_tells_the_truth_through_a_takeover(postgres_url, tmp_path):

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,22 +14,32 @@ import pytest
 
 from integration import versions_app
 from integration.log_polling import found
-from integration.shop import running
 from polling import WAIT_S, until
+from raytx import Client, connect
 from raytx.admin.audit.auditor import audit
 from raytx.admin.timeline.history import timeline
 
 
-@pytest.mark.needs_ray
+@contextmanager
+def running(data: Path, release: str) -> Iterator[Client]:
+    """Yield a client of a deployment that is stopped even with open transactions."""
+    client = connect(data, app=f"integration.versions_app:{release}", in_process=True)
+    try:
+        yield client
+    finally:
+        client._close_and_log(0)
+
+
 def test_concurrent_saga_versions_each_finish_under_their_own_definition(
-    head: None, tmp_path: Path, occurred: Any
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, occurred: Any
 ) -> None:
+    monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
     data = tmp_path / "data"
     gate = tmp_path / "gate"
-    with running(data, "integration.versions_app:old") as client:
+    with running(data, "old") as client:
         client.submit("book", {"gate": str(gate)}, key="one")
         until(lambda: found(data, state="preparing"))
-    with running(data, "integration.versions_app:both") as client:
+    with running(data, "both") as client:
         # This submit uses the newest version.
         client.submit("book", {"gate": str(gate), "colour": "red"}, key="two")
         until(lambda: len(found(data, state="preparing")) == 2)
@@ -35,7 +47,7 @@ def test_concurrent_saga_versions_each_finish_under_their_own_definition(
         ("one", 1),
         ("two", 2),
     ]
-    with running(data, "integration.versions_app:both") as client:
+    with running(data, "both") as client:
         gate.touch()
         outcomes = [client.lookup(key=key).outcome(WAIT_S) for key in ("one", "two")]
         assert [(outcome.committed, outcome.results) for outcome in outcomes] == [

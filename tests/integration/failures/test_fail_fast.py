@@ -172,7 +172,6 @@ def test_the_record_of_an_earlier_release_keeps_the_setting_apart(raytx_connect)
     assert record.all_settings["fail_fast"]
 
 
-@pytest.mark.needs_ray
 def test_a_providers_conflict_or_lost_database_is_no_bug(raytx_connect):
     def answer(status):
         with pytest.raises(httpx2.HTTPStatusError) as raised:

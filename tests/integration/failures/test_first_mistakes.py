@@ -30,6 +30,7 @@ from raytx import (
 from raytx.cli.main import cli
 from raytx.serve import Token, create_app
 from raytx.testing import ServiceBench, check_app, check_service, given, provider_books
+from samples import sample
 
 RAISED = {
     "abort": Abort,
@@ -223,8 +224,13 @@ def test_children_are_shown_with_their_states(raytx_client):
     assert "PREPARING parked E_SERVICE_ERROR" in command(raytx_client, "show", "top")
 
 
-@pytest.mark.needs_ray
-@pytest.mark.parametrize("path", ["../trip.py", "./../below/..//trip.py", "link/../trip.py"])
+@pytest.mark.parametrize(
+    "path",
+    sample(
+        ["./../below/link/..//trip.py"],
+        long=["../trip.py", "./../below/..//trip.py", "link/../trip.py"],
+    ),
+)
 def test_a_script_runs_however_its_path_is_spelt(tmp_path, path):
     write_examples(tmp_path)
     script = tmp_path / "trip.py"

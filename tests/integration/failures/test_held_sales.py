@@ -195,7 +195,6 @@ def test_a_close_that_a_new_loss_has_overtaken_continues_no_run(billing, monkeyp
         assert operator.acts() == []
 
 
-@pytest.mark.needs_ray
 @ON_SQLITE
 @pytest.mark.usefixtures("postgres_installed")
 @pytest.mark.parametrize("remembered", [100, 0], ids=["all remembered", "too many"])

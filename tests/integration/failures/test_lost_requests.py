@@ -117,7 +117,6 @@ def test_a_held_flow_is_parked_in_every_view_and_the_console_can_retry_it(billin
 
 
 @ON_SQLITE
-@pytest.mark.needs_ray
 def test_a_start_names_an_open_loss_and_the_next_command(billing, tmp_path) -> None:
     billing.start().close()
     billing.restore(billing.back_up())

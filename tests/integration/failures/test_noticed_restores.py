@@ -211,7 +211,6 @@ def test_machines_that_take_turns_see_no_loss(data, home):
     assert losses(data) == 0
 
 
-@pytest.mark.needs_ray
 @pytest.mark.usefixtures("home", "postgres_installed")
 def test_a_failover_that_turns_out_to_be_lossless_raises_no_later_alarm():
     with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:

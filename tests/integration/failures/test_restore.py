@@ -14,12 +14,14 @@ import pytest
 from integration import billing_app
 from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import DAY, Bill, scheduled
+from needs import on_postgres
 from polling import WAIT_S, until
 from postgres_storage.dumps import dump
 from raytx import App, Client, DefiniteError, Flow, IndefiniteError, Tx, connect
 from raytx.deploy.record import unreachable
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
 from raytx.storage.engines import place_at
+from samples import sample
 
 # ruff: noqa: F811 - the tests take the fixture
 
@@ -296,7 +298,9 @@ def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
     assert len(place_at(billing.data).losses()) == losses
 
 
-@pytest.mark.needs_ray
+@pytest.mark.parametrize(
+    "billing", [*sample([], long=["sqlite"]), on_postgres("postgres")], indirect=True
+)
 def test_a_paused_start_answers_questions_and_continues_nothing(
     billing: Billing, monkeypatch
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
 from integration.renewals_app import PERIOD, Books, Cards, Fee, app, approval, ticks
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import TransactionQuery
 from raytx.admin.data import loss_advice
@@ -19,6 +20,7 @@ from raytx.admin.deployed import open_log
 from raytx.storage.engines import place_at
 from raytx.wire.log_messages import ScheduleState
 from raytx.wire.records import Act
+from samples import sample
 
 # ruff: noqa: F811 - the tests take the fixture
 
@@ -159,17 +161,19 @@ def generated(seed: int) -> list[str]:
     return [*(move for one in phases for move in rng.sample(one, len(one))), "approve", "time"]
 
 
-@pytest.mark.needs_ray
 @pytest.mark.parametrize(
     ("billing", "seed", "follows_advice"),
-    [("sqlite", 1, True), ("sqlite", 2, False), ("postgres", 1, True)],
+    sample(
+        [on_postgres("postgres", 1, True), on_postgres("postgres", 2, False)],
+        long=[("sqlite", 1, True), ("sqlite", 2, False), on_postgres("postgres", 1, True)],
+    ),
     indirect=["billing"],
 )
 def test_nobody_is_charged_twice_and_no_payment_is_voided(billing, seed, follows_advice):
     history = History(billing, generated(seed), seed)
     paid = history.books.captured()
     assert {what.split()[0] for what in paid} > set(KINDS) - {"delayed"}
-    for backup in history.backups:
+    for backup in history.backups[:: sample(6, long=1)]:
         books = history.restore(backup, follows_advice=follows_advice)
         assert books.faults() == []
         assert books.captured() > paid

@@ -15,7 +15,17 @@ from integration.console_buttons import console_buttons
 from integration.sellers_app import Run
 from integration.sellers_rig import SellersMarket
 from polling import WAIT_S, until
-from raytx import App, BatchResult, DefiniteError, Flow, Operator, TransactionQuery, Tx, connect
+from raytx import (
+    App,
+    BatchResult,
+    DefiniteError,
+    Flow,
+    Operator,
+    RetryPolicy,
+    TransactionQuery,
+    Tx,
+    connect,
+)
 from raytx.admin.audit.auditor import audit
 from raytx.cli.main import cli
 from raytx.client import batches
@@ -231,7 +241,6 @@ def test_the_deploy_check_reads_the_stored_inputs(office, name, model, problem):
     assert any(problem in message for message in obstacles(flows))
 
 
-@pytest.mark.needs_ray
 def test_a_child_that_the_code_refuses_parks_the_batch_but_delays_no_other(office, monkeypatch):
     def check(sagas, request, real=admission.check):
         if request.key == "renew/ann":
@@ -239,6 +248,8 @@ def test_a_child_that_the_code_refuses_parks_the_batch_but_delays_no_other(offic
         return real(sagas, request)
 
     monkeypatch.setattr(admission, "check", check)
+    # With their backoff, the 20 attempts before a step is parked would take 40 s.
+    monkeypatch.setattr(RetryPolicy, "delay_ms", lambda *_: 1)
     office.begin().outcome(WAIT_S)
     until(lambda: office.progress().open, 1)
     until(lambda: "parked: " in office.run("raytx show report"))

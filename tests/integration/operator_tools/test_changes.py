@@ -369,7 +369,6 @@ async def test_a_token_follows_only_its_sagas_over_http(billing: Billing) -> Non
             assert (await get(f"/v1/changes?{query}")).headers["cache-control"] == "no-store"
 
 
-@pytest.mark.needs_ray
 def test_the_consumer_in_the_manual_resumes_after_a_kill(tmp_path, monkeypatch) -> None:
     write_examples(tmp_path)
     monkeypatch.chdir(tmp_path)

@@ -7,19 +7,18 @@ import json
 import pytest
 
 from integration.console_browser import PHONE, follow, opened_page, running_browser, running_console
-from integration.shop import running
 from polling import WAIT_S
-from raytx import OutcomeKind, Settings
+from raytx import OutcomeKind, connect
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.storage.data_directory import DataDirectory
 from unit.cli.operator_commands import run
 from unit.console import market
 
-pytestmark = [pytest.mark.needs_ray, pytest.mark.usefixtures("browser_installed")]
+pytestmark = pytest.mark.usefixtures("browser_installed")
 
 
-def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_path):
+def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(tmp_path):
     data = tmp_path / "data"
 
     def command(*arguments):
@@ -27,7 +26,7 @@ def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_pa
         assert result.exit_code == 0, result.output
         return json.loads(result.stdout)
 
-    with running(data, market.PATH, Settings(shards=1)) as client:
+    with connect(data, app=market.PATH, in_process=True) as client:
         first, second = (
             client.submit(market.checkout, market.Order(order_id=key), key=key) for key in "ab"
         )

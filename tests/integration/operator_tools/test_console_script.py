@@ -77,7 +77,6 @@ def test_pages_update_themselves_without_disturbing_the_reader(site, address, br
         expect(box).to_have_count(0)
 
 
-@pytest.mark.needs_ray
 def test_a_link_from_another_site_keeps_the_session(site, address, browser):
     with opened_page(browser, address) as page:
         page.goto("/login?next=/acts")
@@ -91,7 +90,6 @@ def test_a_link_from_another_site_keeps_the_session(site, address, browser):
         expect(page.locator(".user a")).to_have_text("ann")
 
 
-@pytest.mark.needs_ray
 def test_the_console_works_without_javascript(site, address, browser):
     site.link.attach()
     site.link.answers["resolve"] = {
@@ -114,7 +112,6 @@ def test_the_console_works_without_javascript(site, address, browser):
         assert site.link.requested[0][1]["reason"] == "by hand"
 
 
-@pytest.mark.needs_ray
 def test_times_are_shown_in_the_browsers_zone(site, address, browser):
     with opened_page(browser, address, timezone_id="Africa/Nairobi") as page:
         page.goto(f"/transactions/{transaction_id(0)}")
@@ -127,7 +124,6 @@ def test_times_are_shown_in_the_browsers_zone(site, address, browser):
         assert len(loaded) == 1
 
 
-@pytest.mark.needs_ray
 def test_long_texts_and_dates_fit_a_phone(site, address, browser):
     attach(site)
     with opened_page(browser, address) as page:

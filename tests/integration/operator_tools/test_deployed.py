@@ -10,26 +10,30 @@ import pytest
 
 from child_processes import ChildProcess
 from integration.releases import Releases
+from needs import on_postgres
 from polling import WAIT_S, until
-
-pytestmark = pytest.mark.needs_ray
+from samples import sample
 
 PROGRAM = """
+import sys
 from raytx import connect
-with connect("data", app="counters:app", in_process=True) as client:
+with connect(sys.argv[1], app="counters:app", in_process=True) as client:
     assert client.submit("both", {}, key="first").applied().answer().committed
 """
 
 
-def run_program(folder: Path) -> None:
-    subprocess.run([sys.executable, "-c", PROGRAM], cwd=folder, check=True, timeout=WAIT_S)
+def run_program(releases: Releases) -> None:
+    command = [sys.executable, "-c", PROGRAM, releases.data]
+    subprocess.run(command, cwd=releases.folder, check=True, timeout=WAIT_S)
 
 
-@pytest.fixture
-def releases(tmp_path: Path) -> Releases:
-    found = Releases(tmp_path, tmp_path / "data", "counters")
+@pytest.fixture(params=[*sample([], long=["directory"]), on_postgres("postgres")])
+def releases(request: pytest.FixtureRequest, tmp_path: Path) -> Releases:
+    is_postgres = request.param == "postgres"
+    data = request.getfixturevalue("postgres_url") if is_postgres else tmp_path / "data"
+    found = Releases(tmp_path, data, "counters")
     found.write(1)
-    run_program(tmp_path)
+    run_program(found)
     return found
 
 
@@ -62,7 +66,7 @@ def test_the_console_follows_a_deploy_and_keeps_its_sessions(releases: Releases)
                 assert "renamed" not in browser.get("/transactions").raise_for_status().text
 
                 releases.write(2, "", ('name="alone"', 'name="renamed"'))
-                run_program(releases.folder)
+                run_program(releases)
                 until(lambda: "renamed" in browser.get("/transactions").raise_for_status().text)
                 assert browser.get("/transactions", headers={"Cookie": ended}).status_code == 303
         finally:

@@ -6,9 +6,6 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-
-from app_folders import in_own_folder
 from polling import WAIT_S
 from raytx import connect
 from raytx.cli.lifecycle import _report_lines
@@ -22,11 +19,10 @@ def sleepers(place: DataDirectory) -> int:
         return sum(log.sleeper_counts().values())
 
 
-@pytest.mark.needs_ray
-def test_a_drain_leaves_sleepers_asleep(tmp_path: Path, monkeypatch) -> None:
-    app = in_own_folder("system.deploy.check.hostel_flow:app", tmp_path, monkeypatch)
+def test_a_drain_leaves_sleepers_asleep(tmp_path: Path) -> None:
+    app = "system.deploy.check.hostel_flow:app"
     place = DataDirectory(tmp_path / "data")
-    with connect(place.path, app=app) as client:
+    with connect(place.path, app=app, in_process=True) as client:
         client.submit("stay", {"guest": "waits"})
         assert client.submit("stay", {"guest": "ends"}).outcome(WAIT_S).committed
         end_s = time.monotonic() + WAIT_S
@@ -37,7 +33,7 @@ def test_a_drain_leaves_sleepers_asleep(tmp_path: Path, monkeypatch) -> None:
         report = drain(client.deployment, 30.0)
         assert (report.complete, report.left, report.parked, report.sleeping) == (True, [], [], 1)
         assert _report_lines(report)[-1].startswith("sleeping flows: 1;")
-        # The supervisor waits for this before it stops an embedded deployment
+        # An embedded deployment waits for this before it stops
         assert wait_until_finished(place, 0)
     assert place.running() is None
     assert sleepers(place) == 1

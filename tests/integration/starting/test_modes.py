@@ -34,7 +34,6 @@ def test_a_load_runs_in_process_but_without_chaos(tmp_path):
     assert "drop --in-process" in refused.output
 
 
-@pytest.mark.needs_ray
 def test_the_demo_runs_in_process(monkeypatch):
     monkeypatch.setattr("raytx.loadgen.demo.ORDERS", 400)
     result = CliRunner().invoke(cli, ["demo", "--in-process"])

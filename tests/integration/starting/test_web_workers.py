@@ -16,6 +16,8 @@ from integration import billing_app
 from integration.billing import Billing, billing  # noqa: F401 - a fixture
 from polling import WAIT_S
 
+pytestmark = pytest.mark.gate_on_postgres
+
 WORKER = """
 import sys
 from raytx import connect
@@ -94,7 +96,6 @@ def order(worker: Worker) -> str:
     return worker.stdout.readline().strip()
 
 
-@pytest.mark.needs_ray
 def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> None:
     first = start_worker()
     second = start_worker()
@@ -111,7 +112,6 @@ def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> N
     assert order(joining) == "COMMITTED"
 
 
-@pytest.mark.needs_ray
 def test_only_an_unfit_worker_is_warned_and_it_follows_a_fit_one(start_release) -> None:
     first, _ = start_release("first")
     same, warnings = start_release("same")

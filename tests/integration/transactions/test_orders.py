@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from integration.shop import POOR, Shop, open_shop, order
-from polling import WAIT_S
+from polling import WAIT_S, until
 from raytx import DefiniteError, FaultSettings, IndefiniteError, OutcomeKind, Settings
 from raytx.actors.shop import place_order
 from raytx.admin.audit.auditor import audit
@@ -21,15 +21,17 @@ from raytx.admin.data.backup import back_up
 from raytx.storage.data_directory import DataDirectory
 
 
-@pytest.fixture(scope="module")
-def slow_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
-    """Open one shop whose shipping takes 2 s, and which refuses the sixth open order."""
-    settings = Settings(
-        open_transactions_max=5, faults={"shipping": FaultSettings(latency_ms=2_000)}
-    )
-    opened = open_shop(tmp_path_factory.mktemp("slow") / "data", settings, in_process=True)
-    yield opened
-    opened.close()
+@pytest.fixture
+def slow_shop(tmp_path: Path) -> Iterator[Shop]:
+    """A shop that refuses the sixth open order, and ships nothing until `resume_shipping`."""
+    stalled = {"shipping": FaultSettings(latency_ms=2 * WAIT_S * 1_000)}
+    settings = Settings(open_transactions_max=5, faults=stalled)
+    with closing(open_shop(tmp_path / "data", settings, in_process=True)) as opened:
+        yield opened
+
+
+def resume_shipping(shop: Shop) -> None:
+    shop.client.set_faults("shipping", None)
 
 
 def change(before: dict, after: dict) -> dict[str, int]:
@@ -165,23 +167,19 @@ def test_queries_return_committed_state_without_a_transaction(shop: Shop) -> Non
         ask("payment", "balance", account="nobody")
 
 
-@pytest.mark.needs_ray
 def test_a_query_sees_the_holds_of_an_open_order(slow_shop: Shop) -> None:
-    slow_shop.audit()
     handle = slow_shop.client.submit("place_order", order())
     request = {"sku": "85123A"}
-    # Poll, because no event signals that a service has prepared.
-    while not slow_shop.client.query("inventory", "stock", request).answer()["reserved"]:
-        assert not handle.done()
+    until(lambda: slow_shop.client.query("inventory", "stock", request).answer()["reserved"])
+    assert not handle.done()
+    resume_shipping(slow_shop)
     assert handle.outcome(WAIT_S).committed
 
 
-@pytest.mark.needs_ray
-def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(tmp_path: Path) -> None:
-    settings = Settings(faults={"shipping": FaultSettings(latency_ms=8_000)})
-    with closing(open_shop(tmp_path / "data", settings, in_process=True)) as shop:
-        outcome = shop.client.submit("place_order", order(), deadline_ms=4_000).outcome(WAIT_S)
-        assert shop.audit()["totals"]["units_reserved"] == 0
+def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(slow_shop: Shop) -> None:
+    outcome = slow_shop.client.submit("place_order", order(), deadline_ms=4_000).outcome(WAIT_S)
+    resume_shipping(slow_shop)
+    assert slow_shop.audit()["totals"]["units_reserved"] == 0
     assert outcome.status == OutcomeKind.ABORTED
     assert outcome.code == "E_TIMEOUT"
     assert outcome.service == "shipping"
@@ -246,20 +244,21 @@ async def test_handles_are_awaitable(shop: Shop) -> None:
     assert all(o.committed for o in outcomes)
 
 
-@pytest.mark.needs_ray
 def test_a_wait_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop) -> None:
     handle = slow_shop.client.submit("place_order", order())
     with pytest.raises(IndefiniteError) as caught:
         handle.outcome(0.05)
     assert caught.value.code == "E_PENDING"
+    resume_shipping(slow_shop)
     assert handle.outcome(WAIT_S).committed
 
 
-@pytest.mark.needs_ray
 def test_overload_is_refused_with_a_retry_delay(slow_shop: Shop, occurred) -> None:
     # Wait until no transaction is open.
     slow_shop.audit()
     handles = [slow_shop.client.submit("place_order", order()) for _ in range(30)]
+    until(lambda: sum(handle.done() for handle in handles) >= 25)
+    resume_shipping(slow_shop)
     codes = []
     for handle in handles:
         try:

@@ -38,6 +38,5 @@ def test_values_arrive_with_their_types(tmp_path):
     assert raytx("audit", "--data", tmp_path)["ok"]
 
 
-@pytest.mark.needs_ray
 def test_raytx_test_passes():
     assert raytx("test", "integration.plain_shop:app", "--only", "contract")["contracts"]

@@ -11,8 +11,10 @@ import pytest
 from integration import billing_app
 from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import DAY, Bill
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, Operator, connect
+from samples import sample
 from unit.serve.api import caller
 
 pytestmark = pytest.mark.gate_on_postgres
@@ -79,7 +81,9 @@ async def test_a_file_and_a_request_can_delay_a_submit(tmp_path, monkeypatch) ->
     assert charges() == []
 
 
-@pytest.mark.needs_ray
+@pytest.mark.parametrize(
+    "billing", [*sample([], long=["sqlite"]), on_postgres("postgres")], indirect=True
+)
 def test_a_backlog_is_shown_survives_a_move_and_drains(billing: Billing, tmp_path) -> None:
     names = sorted(f"n{number}" for number in range(100))
     billing_app.broken.add("mail")

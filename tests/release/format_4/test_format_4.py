@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import closing
 from pathlib import Path
 
@@ -10,7 +9,6 @@ import pytest
 
 from needs import on_postgres
 
-from integration.shop import running
 from polling import WAIT_S
 from raytx.storage.engines import place_at
 from raytx.storage.sql_tables import load_lock_rows
@@ -55,14 +53,9 @@ def test_the_stored_sleeper_takes_its_event(data: Path) -> None:
     assert was_woken_by_event(data, "asleep")
 
 
-@pytest.mark.needs_ray
-def test_a_stored_lock_row_commits_and_a_stored_sleeper_wakes(head: None, data: Path) -> None:
-    with closing(LogReader(place_at(data).read_log())) as log:
-        still_waits = log.by_key("asleep").flow.wait.until_ms > (time.time() + 600) * 1_000
-    with running(data, "release.theatre:app") as client:
-        # Actors on Ray have the real date. Once the sample is 90 days old, the sleeper wakes by its timeout instead
-        if still_waits:
-            client.signal(approval, Approval(by="fay"), key="asleep").answer(WAIT_S)
+def test_a_stored_lock_row_commits_and_a_stored_sleeper_wakes(data: Path) -> None:
+    with running_at_its_date(data, "release.theatre:app") as client:
+        client.signal(approval, Approval(by="fay"), key="asleep").answer(WAIT_S)
         again = client.submit(book, Booking(guest="cleo", seat="2", needs_approval=True), key="approved")
         assert again.outcome(WAIT_S).value == Ticket(seat="2", approved_by="eve")
         wait_until_ended(data)

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from needs import on_postgres
 
-from integration.shop import running
 from polling import WAIT_S
-from raytx import DefiniteError
 from raytx.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.ferry import Berth, Crossing, Deck, boarding, cross
@@ -47,12 +45,9 @@ def test_the_stored_sleeper_takes_its_event(data: Path) -> None:
     assert was_woken_by_event(data, "asleep")
 
 
-@pytest.mark.needs_ray
-def test_the_sleeper_wakes_with_its_original_input(head: None, data: Path) -> None:
-    with running(data, "release.ferry:app") as client:
-        # Actors on Ray have the real date. Once the sample is 90 days old, the event is too late and the sleeper wakes by its timeout
-        with suppress(DefiniteError):
-            client.signal(boarding, Crossing(place=Deck(name="2")), key="asleep").answer(WAIT_S)
+def test_the_sleeper_wakes_with_its_original_input(data: Path) -> None:
+    with running_at_its_date(data, "release.ferry:app") as client:
+        client.signal(boarding, Crossing(place=Deck(name="2")), key="asleep").answer(WAIT_S)
         asleep = client.submit(cross, Crossing(place=Deck(name="2")), key="asleep")
         sailed = client.submit(cross, Crossing(place=Berth(name="1"), note=None), key="sailed")
         assert asleep.outcome(WAIT_S).value == ["Deck", "place"]

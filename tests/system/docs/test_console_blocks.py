@@ -1,16 +1,16 @@
 """The commands in the guides succeed, with local paths, ports and hosts and with shorter runs."""
 
 import json
+import shlex
 import shutil
 
 import pytest
 
+from integration.user_programs import run_raytx
 from manual import EXAMPLES, ROOT, block_with, patched
 from manual_shell import Shell
 from raytx import connect
 from raytx.testing.postgres_server import PostgresServer
-
-pytestmark = pytest.mark.needs_ray
 
 # The operators' guides mention rentals and a parked shipment, so this app has both.
 ORDERS_APP = """
@@ -41,6 +41,7 @@ def shell(tmp_path):
         yield session
 
 
+@pytest.mark.needs_ray
 def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
     (tmp_path / "trips.py").write_text(ORDERS_APP)
     shell.stop_later("orders")
@@ -77,8 +78,8 @@ def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
 
 def test_an_export_names_a_lost_payment(shell, tmp_path):
     shell.run("raytx up --in-process --data pay-data --app cards:app")
-    shell.run("raytx backup pay-restored --data pay-data && raytx down --data pay-data")
-    shell.stop_later("pay-restored")
+    run_raytx(tmp_path, "backup", "pay-restored", "--data", "pay-data")
+    run_raytx(tmp_path, "down", "--data", "pay-data")
     shell.run("export RAYTX_DATA=pay-restored")
     shell.run("raytx up --in-process")
     (tmp_path / "payments.csv").write_text(f"Description,Status\n{'e' * 32}-charge,Paid\n")
@@ -93,38 +94,40 @@ def test_the_charges_are_served(shell):
     )
 
 
-def test_the_shop_is_watched_and_loaded(tmp_path):
-    shop = connect(tmp_path / "shop-data", app="raytx.actors.shop:app", in_process=True)
+def test_the_shop_is_watched_and_loaded(postgres_url, tmp_path):
+    data = shlex.quote(postgres_url)
+    shop = connect(postgres_url, app="raytx.actors.shop:app", in_process=True)
     with shop, Shell(tmp_path) as shell:
         port = shell.new_port()
-        shell.follow("raytx console", {"orders --open": f"shop-data --port {shell.new_port()} &"})
-        shell.follow(
-            "--report report.html", {"D --duration 10 --warm-up 2": "shop-data --orders 20"}
-        )
+        shell.follow("raytx console", {"orders --open": f"{data} --port {shell.new_port()} &"})
+        shell.follow("--report report.html", {"D --duration 10 --warm-up 2": f"{data} --orders 20"})
         assert json.loads((tmp_path / "result.json").read_text())["committed"] == 20
-        shorter = {"--data D": "--data shop-data --orders 20", "--shards 1,2": ""}
+        shorter = {"--data D": f"--data {data} --orders 20", "--shards 1,2": ""}
         assert "ok in all 4 runs" in shell.follow("--report curve.html", shorter)
         shell.follow(
             "--webhook",
             {
+                "shop-data": data,
                 "https://shop.example": f"http://127.0.0.1:{port}",
                 "/returns": f"/returns --port {shell.new_port()} &",
             },
         )
 
 
-def test_a_sweep_over_faults_and_a_timeline_write_their_reports(shell):
-    shorter = {"--data D --rate 100": "--data D --in-process --orders 5 --lines 1"}
+def test_a_sweep_over_faults_and_a_timeline_write_their_reports(postgres_url, shell):
+    data = f"--data {shlex.quote(postgres_url)}"
+    shorter = {"--data D --rate 100": f"{data} --in-process --orders 5 --lines 1"}
     assert "ok in all 6 runs" in shell.follow("--report faults.html", shorter)
     shorter = {
         "100 --duration 30": "20 --duration 4 --in-process",
         "5s..10s:freeze": "0s..2s:partition",
     }
-    shorter |= {"15s..25s": "2s..4s"}
+    shorter |= {"15s..25s": "2s..4s", "--data D": data}
     assert "backlog" in shell.follow("--report freeze.html", shorter)
     assert (shell.folder / "orders.csv").read_text().startswith("run,key,flow,")
 
 
+@pytest.mark.needs_ray
 def test_a_rehearsal_moves_to_postgresql(postgres_installed, shell):
     server = shell.enter_context(PostgresServer())
     for statement in block_with("CREATE ROLE shop").splitlines():
@@ -142,11 +145,11 @@ def test_a_rehearsal_moves_to_postgresql(postgres_installed, shell):
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")
-def test_points_are_redeemed_at_the_node_participant(shell, tmp_path):
+def test_points_are_redeemed_at_the_node_participant(postgres_url, shell, tmp_path):
     port = shell.new_port()
     (tmp_path / "points.py").write_text(EXAMPLES["points"].replace("8700", port))
-    shell.stop_later("points")
-    shell.follow("loyalty.mjs", {"8700": port, "docs/": f"{ROOT}/docs/"})
+    data = f"--data {shlex.quote(postgres_url)}"
+    shell.follow("loyalty.mjs", {"8700": port, "docs/": f"{ROOT}/docs/", "--data points": data})
     assert "ann" in (tmp_path / "points.ledger").read_text()
 
 
