@@ -15,18 +15,9 @@ from integration.console_buttons import console_buttons
 from integration.sellers_app import Run
 from integration.sellers_rig import SellersMarket
 from polling import WAIT_S, until
-from raytx import (
-    App,
-    BatchResult,
-    DefiniteError,
-    Flow,
-    Operator,
-    RetryPolicy,
-    TransactionQuery,
-    Tx,
-    connect,
-)
+from raytx import App, BatchResult, DefiniteError, Flow, Operator, TransactionQuery, Tx, connect
 from raytx.admin.audit.auditor import audit
+from raytx.application.batch_flow import BATCH
 from raytx.cli.main import cli
 from raytx.client import batches
 from raytx.deploy.check.app_definitions import definitions_of
@@ -248,8 +239,8 @@ def test_a_child_that_the_code_refuses_parks_the_batch_but_delays_no_other(offic
         return real(sagas, request)
 
     monkeypatch.setattr(admission, "check", check)
-    # With their backoff, the 20 attempts before a step is parked would take 40 s.
-    monkeypatch.setattr(RetryPolicy, "delay_ms", lambda *_: 1)
+    # The batch is parked at its deadline, which is usually 30 s.
+    monkeypatch.setattr(type(BATCH), "deadline_ms", 2_000)
     office.begin().outcome(WAIT_S)
     until(lambda: office.progress().open, 1)
     until(lambda: "parked: " in office.run("raytx show report"))
