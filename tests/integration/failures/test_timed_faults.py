@@ -18,8 +18,6 @@ from raytx.deploy.connection.rehearsal import count_strikes, end_fault, start_fa
 from raytx.wire.timed_faults import FaultKind, TimedFault
 from samples import sample
 
-pytestmark = pytest.mark.gate_on_postgres
-
 LONG_MS = WAIT_S * 1_000
 ONE_PROCESS = "one process"
 ON_RAY = [pytest.mark.needs_ray, pytest.mark.gate_on_ray]

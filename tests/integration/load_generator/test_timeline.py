@@ -16,8 +16,6 @@ from raytx import Settings, connect
 from raytx.loadgen import run_load
 from raytx.wire.statuses import read_statuses
 
-pytestmark = pytest.mark.gate_on_postgres
-
 
 @pytest.mark.needs_ray
 @pytest.mark.gate_on_ray

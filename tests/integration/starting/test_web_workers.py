@@ -14,7 +14,9 @@ import pytest
 
 from integration import billing_app
 from integration.billing import Billing, billing  # noqa: F401 - a fixture
+from needs import on_postgres
 from polling import WAIT_S
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -96,6 +98,9 @@ def order(worker: Worker) -> str:
     return worker.stdout.readline().strip()
 
 
+@pytest.mark.parametrize(
+    "billing", [*sample([], long=["sqlite"]), on_postgres("postgres")], indirect=True
+)
 def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> None:
     first = start_worker()
     second = start_worker()

@@ -17,8 +17,6 @@ from raytx import App, DefiniteError, Operator, connect
 from samples import sample
 from unit.serve.api import caller
 
-pytestmark = pytest.mark.gate_on_postgres
-
 # ruff: noqa: F811 - the tests take the fixture
 
 ANN = Bill(what="ann")
@@ -30,6 +28,7 @@ def now() -> datetime:
 
 
 @pytest.mark.parametrize("saga", ["fee", "collect"])
+@pytest.mark.gate_on_postgres
 def test_a_delayed_submit_sleeps_until_its_time(billing: Billing, saga: str) -> None:
     app = ONLY_SAGAS if saga == "fee" else billing_app.app
     at = now().replace(microsecond=0) + DAY
@@ -54,6 +53,7 @@ def test_a_delayed_submit_sleeps_until_its_time(billing: Billing, saga: str) -> 
 @pytest.mark.parametrize(
     "at", [now().replace(tzinfo=None), timedelta(1), "today", now() + 401 * DAY], ids=type
 )
+@pytest.mark.gate_on_postgres
 def test_a_start_time_is_checked(tmp_path, at) -> None:
     with (
         connect(tmp_path / "data", app=billing_app.app, in_process=True) as client,
@@ -62,6 +62,7 @@ def test_a_start_time_is_checked(tmp_path, at) -> None:
         client.submit("fee", ANN, at=at)
 
 
+@pytest.mark.gate_on_postgres
 async def test_a_file_and_a_request_can_delay_a_submit(tmp_path, monkeypatch) -> None:
     billing = Billing(tmp_path, "", monkeypatch)
     at = f"{now() + DAY:%Y-%m-%dT%H:%M:%S}.000Z"
