@@ -77,11 +77,13 @@ def holders_of(app: Any) -> list[str]:
 def variables_with(objects: list[Any], modules: Iterable[Any]) -> list[tuple[ModuleType, str, Any]]:
     """Find each variable that holds one of the objects, as its module, name and value."""
     wanted = set(map(id, objects))
+    # Unlike `id`, this hash of an object's address calls no audit hooks.
+    hashes = set(map(object.__hash__, objects))
     found = []
     for module in list(modules):
         variables = getattr(module, "__dict__", {}).copy()
         # A program has thousands of modules, and this test rejects them without a loop in Python.
-        if not wanted.isdisjoint(map(id, variables.values())):
+        if not hashes.isdisjoint(map(object.__hash__, variables.values())):
             found += [(module, name, one) for name, one in variables.items() if id(one) in wanted]
     return found
 

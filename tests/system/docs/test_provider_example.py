@@ -12,6 +12,7 @@ from polling import WAIT_S
 from raytx import Call
 from raytx.cli.main import cli
 from raytx.testing.simulation.processes.service import SimulatedService
+from samples import sample
 
 SOURCE = EXAMPLES["cards"]
 VOID = "await self.provider.void(order=call.reference, idempotency_key=call.idempotency_key)"
@@ -44,8 +45,11 @@ def raytx_test(tmp_path, monkeypatch):
 
 
 def test_the_example_passes(raytx_test):
-    """test_examples.py checks its contract."""
-    ended = raytx_test(SOURCE, "--only", "sweep,simulator", "--seeds", "25", "--pairs", "0")
+    """test_apps_pass_raytx_test.py checks its contract, and runs a sample of its sweep."""
+    options = sample(
+        ["--only=simulator", "--seeds=8"], long=["--only=sweep,simulator", "--seeds=25"]
+    )
+    ended = raytx_test(SOURCE, *options, "--pairs=0")
     assert ended.exit_code == 0, ended.output
 
 
@@ -64,6 +68,9 @@ def test_a_replaced_process_sends_no_prepare_after_a_rate_limit(raytx_test, monk
 def test_a_bug_shows_in_the_providers_books(raytx_test, mistake, monkeypatch):
     # Shrinking takes hundreds of schedules, and has tests of its own.
     monkeypatch.setattr("raytx.testing.Simulator.shrink", lambda _, run: run)
+    # One finding is enough, so the search need not go on to the end of a chunk.
+    monkeypatch.setattr("raytx.testing.run_all.FAILURES_MAX", 1)
+    monkeypatch.setattr("raytx.testing.run_all.CHUNK", 1)
     source = SOURCE.replace(*MISTAKES[mistake])
     assert source != SOURCE
     ended = raytx_test(source, "--only", "simulator")
@@ -79,7 +86,8 @@ def test_the_sweep_prints_the_command_that_repeats_a_failure(raytx_test):
     assert raytx_test(source, *options.split()).stdout == first.stdout
 
 
-def test_a_client_attribute_may_change_if_that_is_declared(raytx_test):
+def test_a_client_attribute_may_change_if_that_is_declared(raytx_test, monkeypatch):
+    monkeypatch.setattr("raytx.testing.contract.flows.HASH_SEEDS", ())
     source = SOURCE.replace(VOID, f"self.provider.last = call.reference; {VOID}")
     refused = raytx_test(source, "--only", "contract")
     assert refused.exit_code == 1

@@ -14,6 +14,7 @@ import pytest
 from manual import OUTPUTS, write_examples
 from polling import WAIT_S
 from raytx.storage import system
+from samples import sample
 
 # Python runs this file at the start of every process that has its folder on the import path.
 NOT_LINUX = """
@@ -101,7 +102,7 @@ def test_the_travel_agency_the_commands_and_the_console_work(python) -> None:
 
 
 def test_the_airline_app_passes_raytx_test(python) -> None:
-    command = "test trips:trip --seeds 5 --pairs 1"
+    command = f"test trips:trip --seeds 5 --pairs 1 {sample('--seconds 1e-9', long='')}"
     assert "simulator" in python("-m", "raytx.cli.main", *command.split())
 
 
