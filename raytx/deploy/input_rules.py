@@ -11,6 +11,8 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
+from pydantic import BaseModel
+
 from raytx.application.app import App, decimals_of, imported_app, load_app, rules_of
 from raytx.application.app_decimals import context_with, settings_of
 from raytx.definitions.definition import Definition
@@ -51,14 +53,19 @@ def _digests_by_field(defaults: list[tuple[Definition, str, object]]) -> dict[st
 
 
 def _defaults_by_flow(app: App) -> list[tuple[Definition, str, object]]:
-    return [(flow, path, default) for flow in app.flows for path, default in _defaults_of(flow)]
+    schemas = {model: _schema_of(model) for model in {flow.input for flow in app.flows}}
+    return [
+        (flow, path, default)
+        for flow in app.flows
+        for path, default in _defaults_in(schemas[flow.input], flow.name)
+    ]
 
 
-def _defaults_of(flow: Definition) -> list[tuple[str, object]]:
+def _schema_of(model: type[BaseModel]) -> object:
     # A type of the user's may have no schema.
     with suppress(Exception):
-        return list(_defaults_in(flow.input.model_json_schema(), flow.name))
-    return []
+        return model.model_json_schema()
+    return None
 
 
 def _defaults_in(schema: object, path: str) -> Iterator[tuple[str, object]]:
