@@ -7,15 +7,20 @@ import time
 # the slowest machine: on two busy cores, a replica that needs 30 s alone can take 200 s to start.
 WAIT_S = 300
 _PAUSE_S_MAX = 0.1
+_REST_S_MAX = 0.25
 _ANY_TRUE_VALUE = object()
 
 
 def until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=WAIT_S):
     """Call `read` until it returns `expected`, or by default any true value; return that value."""
     wait = _Wait(expected, timeout_s)
-    while not wait.is_over(value := read()):
-        time.sleep(max(wait.pause_s(), 0.005))
-    return value
+    while True:
+        began_s = time.monotonic()
+        if wait.is_over(value := read()):
+            return value
+        # A costly read, such as a command, must leave most of the time to the awaited work.
+        rest_s = min(2 * (time.monotonic() - began_s), _REST_S_MAX)
+        time.sleep(max(wait.pause_s(), rest_s, 0.005))
 
 
 async def async_until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=WAIT_S):
