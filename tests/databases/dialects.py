@@ -49,6 +49,11 @@ class OnPostgres:
         own = "pg_stat_activity WHERE datname = current_database()"
         return self.sql(url, f"SELECT count(*) FROM {own}")
 
+    def create(self, server, name):
+        # Copying the files takes half the time, unless the server has to sync them.
+        strategy = " STRATEGY FILE_COPY" if server._settings.get("fsync") == "off" else ""
+        server.sql(f"CREATE DATABASE {name}{strategy}")
+
     def drop(self, server, url):
         # A database stays if its test has left a prepared transaction.
         with suppress(psycopg.Error):
@@ -107,6 +112,9 @@ class OnMysql:
     def sessions(self, url):
         return self.sql(url, f"SELECT count(*) {self._OTHERS}")
 
+    def create(self, server, name):
+        server.sql(f"CREATE DATABASE {name}")
+
     def drop(self, server, url):
         if not self.prepared(url):
             self.end_sessions(url)
@@ -123,7 +131,8 @@ def sql(url: str, statement: str):
 
 
 def new_database(server, schema: str | None = None) -> str:
-    server.sql(f"CREATE DATABASE {(name := f'db_{uuid4().hex[:16]}')}")
+    name = f"db_{uuid4().hex[:16]}"
+    on(server.url).create(server, name)
     url = on(server.url).url_of(server, name)
     sql(url, on(url).SCHEMA if schema is None else schema)
     return url
