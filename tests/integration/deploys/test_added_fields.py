@@ -107,6 +107,7 @@ def test_a_wide_model_may_gain_fields_anywhere(start) -> None:
         assert finish(client).value["total"] == 1_250
 
 
+@pytest.mark.usefixtures("prompt_stops")
 def test_a_step_that_failed_before_a_charge_runs_again(start) -> None:
     calls: list[str] = []
     with start(release(calls=calls)) as client:

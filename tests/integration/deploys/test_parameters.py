@@ -11,6 +11,8 @@ from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import check_app
 from system.deploy.check.hostel_releases import APP, hostel  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.usefixtures("prompt_stops")
+
 SOURCE = """
 from decimal import Decimal
 from pydantic import BaseModel
