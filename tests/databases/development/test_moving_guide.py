@@ -112,10 +112,12 @@ def states(web, key):
     return [one.state for one in found]
 
 
+@pytest.mark.usefixtures("postgres_installed")
 def test_the_scenarios_pass(folder):
     assert "4 passed" in run(folder, "-m", "pytest", "test_moving.py")[-1]
 
 
+@pytest.mark.usefixtures("postgres_installed")
 def test_the_scenario_of_the_cancel_fails_without_turns(folder):
     take = "    await turns.take(tx, move.id)\n"
     (folder / "moving.py").write_text(EXAMPLES["moving"].replace(take, ""))

@@ -90,7 +90,7 @@ def test_the_box_office_passes_a_strict_test(default_server, url, tmp_path):
 
 
 @pytest.fixture
-def paying(tmp_path, monkeypatch):
+def paying(postgres_installed, tmp_path, monkeypatch):
     """A booked ticket, whose capture takes effect but gets no answer."""
     write_examples(tmp_path)
     write_further_examples(tmp_path)

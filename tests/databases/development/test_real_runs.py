@@ -134,7 +134,7 @@ def servers(request, tmp_path):
     kept().close()
 
 
-on_postgres = pytest.mark.parametrize("servers", ["plain_role"], indirect=True)
+only_on_postgres = pytest.mark.parametrize("servers", [on_postgres("plain_role")], indirect=True)
 
 
 @pytest.fixture
@@ -183,7 +183,7 @@ def test_a_decider_passes_without_prepared_transactions(raytx_test, servers, pos
     assert told["last_line"] == "passed, with every kind of fault at every service"
 
 
-@on_postgres
+@only_on_postgres
 def test_the_contract_check_of_direct_steps_uses_no_prepared_transaction(raytx_test, postgres):
     class Direct(DatabaseService):
         name = "harbour"
@@ -211,7 +211,7 @@ def test_only_flows_that_get_schedules_have_them_announced(monkeypatch, tmp_path
     assert "2,000 schedules" in heading(shop.app)
 
 
-@on_postgres
+@only_on_postgres
 def test_the_first_faults_need_no_time_limit(raytx_test):
     told = raytx_test(app_of())
     kinds = told["sweeps"]["hire"]["trials"].keys()
@@ -227,7 +227,7 @@ class Unaudited(Harbour):
     audit = DatabaseService.audit
 
 
-@on_postgres
+@only_on_postgres
 def test_a_strict_pipeline_without_checks_gets_the_first_round(raytx_test):
     told = raytx_test(app_of(Unaudited, invariants=()), parts=("contract", "sweep"), strict=True)
     assert (told["ok"], told["tried_every_fault"], told["amounts_checked"]) == (True, True, False)
@@ -275,7 +275,7 @@ def test_a_mistake_is_named_with_its_line_and_shortest_run(raytx_test, services,
     assert again.splitlines()[:2] == [first, how]
 
 
-@on_postgres
+@only_on_postgres
 @pytest.mark.parametrize("query", ["SELECT 0", "SELECT 1 / 0"])
 def test_an_audit_that_rejects_the_initial_rows_gives_only_a_note(raytx_test, query):
     class Strict(Harbour):
@@ -303,7 +303,7 @@ def test_an_audit_reaches_nothing_but_its_scratch_database(raytx_test):
     assert "this audit is not used" in told["notes"][0]
 
 
-@on_postgres
+@only_on_postgres
 def test_a_redrive_that_would_park_gives_a_note(raytx_test):
     class Naming(Harbour):
         def prepare_reserve(self, db: Session, hire: Hire) -> Refused | None:
@@ -316,7 +316,7 @@ def test_a_redrive_that_would_park_gives_a_note(raytx_test):
     assert any("a redrive" in note and "names_pkey" in note for note in told["notes"])
 
 
-@on_postgres
+@only_on_postgres
 def test_a_handler_may_wait_for_a_lock_in_python(raytx_test, monkeypatch):
     monkeypatch.setattr(lane_threads, "_STALL_S", lane_threads._KNOWN_STALL_S)
     lock = threading.Lock()
@@ -361,7 +361,7 @@ def test_scenarios_begin_with_the_same_rows_and_stay_readable(servers):
     hire.refused_at("reserve", "STORM").expect("ABORTED", "STORM", reserve="REFUSED")
 
 
-@on_postgres
+@only_on_postgres
 def test_a_scenario_checks_the_audits_and_invariants(servers):
     with pytest.raises(AssertionError, match="the audit of harbour finds"):
         scenario(servers, app_of(WithoutUndo)).run()
@@ -402,7 +402,7 @@ def test_the_rows_are_put_back_without_firing_triggers(servers):
         assert "100%" in str(text)
 
 
-@on_postgres
+@only_on_postgres
 def test_an_invariant_reads_the_scratch_database_through_django_but_no_other(servers, server):
     class DjangoHarbour(DjangoService):
         name = "harbour"
@@ -430,7 +430,7 @@ def test_an_invariant_reads_the_scratch_database_through_django_but_no_other(ser
         scenario(servers, elsewhere).run()
 
 
-@on_postgres
+@only_on_postgres
 def test_a_flow_may_also_have_a_sql_service(servers, raytx_test):
     class Logbook(SqlService):
         name = "logbook"
