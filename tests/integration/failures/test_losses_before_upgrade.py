@@ -1,6 +1,7 @@
 """Work that release 0.13.0 has paid keeps its references. The tests need the git history."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -47,18 +48,38 @@ def release(tmp_path_factory):
     return tree
 
 
-def lose_work(recovery, release, retention_ms=0):
-    backup = recovery.folder / "backup"
-    words = [recovery.billing.data, backup, recovery.books, str(retention_ms)]
+def run_release(release, folder, books, retention_ms=0):
+    """Take a backup with the release and then pay an invoice. Return the backup."""
+    backup = folder / "backup"
+    words = [folder / "lost", backup, books, str(retention_ms)]
     environment = os.environ | {"PYTHONPATH": str(release)}
     command = [sys.executable, "-c", LOSE_WORK, *words]
     subprocess.run(command, cwd=release, env=environment, check=True, timeout=WAIT_S)
-    recovery.billing.restore(backup)
+    return backup
+
+
+@pytest.fixture(scope="module")
+def lost_run(release, tmp_path_factory):
+    """Return a folder with a backup, and with the provider's books at the time of the loss."""
+    folder = tmp_path_factory.mktemp("lost_run")
+    books = folder / "books"
+    books.mkdir()
+    run_release(release, folder, books)
+    shutil.copytree(books, folder / "books_at_loss")
+    return folder
+
+
+def lose_work(recovery, lost_run):
+    # The path of the books is part of each request, so it must stay the same.
+    recovery.books = lost_run / "books"
+    shutil.rmtree(recovery.books)
+    shutil.copytree(lost_run / "books_at_loss", recovery.books)
+    recovery.billing.restore(lost_run / "backup")
 
 
 @pytest.mark.parametrize("is_listed_first", [False, True])
-def test_a_lost_child_is_repeated_under_its_reference(recovery, release, is_listed_first):
-    lose_work(recovery, release)
+def test_a_lost_child_is_repeated_under_its_reference(recovery, lost_run, is_listed_first):
+    lose_work(recovery, lost_run)
     with recovery.start() as client:
         if is_listed_first:
             assert recovery.listed(recovery.reconcile()) == {"ann": "lost"}
@@ -70,8 +91,8 @@ def test_a_lost_child_is_repeated_under_its_reference(recovery, release, is_list
     assert recovery.paid() == {"ann": 1}
 
 
-def test_a_child_of_another_parent_is_unclear_until_the_payment_has_an_owner(recovery, release):
-    lose_work(recovery, release)
+def test_a_child_of_another_parent_is_unclear_until_the_payment_has_an_owner(recovery, lost_run):
+    lose_work(recovery, lost_run)
     with recovery.start() as client:
         recovery.reconcile()
         recovery.deliver(client, "second", "bob")
@@ -87,8 +108,8 @@ def test_a_child_of_another_parent_is_unclear_until_the_payment_has_an_owner(rec
     assert recovery.paid() == {"ann": 1, "bob": 1}
 
 
-def test_a_submitted_order_is_unclear_while_it_may_be_a_lost_child(recovery, release):
-    lose_work(recovery, release)
+def test_a_submitted_order_is_unclear_while_it_may_be_a_lost_child(recovery, lost_run):
+    lose_work(recovery, lost_run)
     with recovery.start() as client:
         recovery.reconcile()
         client.submit("bill", recovery.input(name="ann"), key="bill/ann")
@@ -98,8 +119,8 @@ def test_a_submitted_order_is_unclear_while_it_may_be_a_lost_child(recovery, rel
     assert [one["key"] for one in found["questions"]] == ["bill/ann"]
 
 
-def test_a_submitted_order_continues_once_every_payment_has_an_owner(recovery, release):
-    lose_work(recovery, release)
+def test_a_submitted_order_continues_once_every_payment_has_an_owner(recovery, lost_run):
+    lose_work(recovery, lost_run)
     with recovery.start() as client:
         recovery.reconcile()
         client.submit("bill", recovery.input(name="bob"), key="bob")
@@ -112,8 +133,8 @@ def test_a_submitted_order_continues_once_every_payment_has_an_owner(recovery, r
     assert recovery.paid() == {"ann": 1, "bob": 1, "eve": 1}
 
 
-def test_new_orders_run_at_once_if_no_payment_was_lost(recovery, release):
-    lose_work(recovery, release)
+def test_new_orders_run_at_once_if_no_payment_was_lost(recovery, lost_run):
+    lose_work(recovery, lost_run)
     (recovery.books / min(recovery.payments())).unlink()
     with recovery.start() as client:
         recovery.reconcile()
@@ -121,7 +142,8 @@ def test_new_orders_run_at_once_if_no_payment_was_lost(recovery, release):
 
 
 def test_a_payment_may_be_older_than_the_backup_if_that_release_has_expired_keys(recovery, release):
-    lose_work(recovery, release, retention_ms=1_000)
+    backup = run_release(release, recovery.folder, recovery.books, retention_ms=1_000)
+    recovery.billing.restore(backup)
     with recovery.start():
         listed = recovery.listed(recovery.reconcile())
         export = recovery.folder / "export.csv"

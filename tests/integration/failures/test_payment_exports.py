@@ -25,6 +25,7 @@ from raytx import (
     State,
     Turns,
     Tx,
+    connect,
 )
 
 # ruff: noqa: F811 - the tests take the fixture
@@ -360,21 +361,21 @@ def test_an_export_lists_the_lost_orders_even_after_the_close(billing):
             client.submit(buy, Order(name="ann", cents=200), key="ann").outcome(WAIT_S)
 
 
-@pytest.mark.parametrize(
-    ("rows", "answer"),
-    [
-        (["{id}-send,Completed,-30.00"], "step_done"),
-        (["{id}-SEND,Completed,30.00"], "step_done"),
-        (["{id}-send,Failed,-30.00"], "not_served"),
-        (["{id}-send,Received,-30.00", "{id}-send,Refused,-30.00"], "not_served"),
-        (["{id}-send,Canceled,-30.00"], "unknown"),
-        (["{id}-send,Completed,-30.00", "{id}-send,Refunded,30.00"], "unknown"),
-        (["{id}-send,Received,-30.00"], "unknown"),
-        (["{id}-se,Completed,30.00"], "unknown"),
-        (["{id}-send_1042,Completed,30.00"], "step_done"),
-    ],
-)
-def test_a_payout_is_sent_again_or_skipped_only_if_its_rows_are_plain(billing, rows, answer):
+PAYOUT_ANSWERS = [
+    (["{id}-send,Completed,-30.00"], "step_done"),
+    (["{id}-SEND,Completed,30.00"], "step_done"),
+    (["{id}-send,Failed,-30.00"], "not_served"),
+    (["{id}-send,Received,-30.00", "{id}-send,Refused,-30.00"], "not_served"),
+    (["{id}-send,Canceled,-30.00"], "unknown"),
+    (["{id}-send,Completed,-30.00", "{id}-send,Refunded,30.00"], "unknown"),
+    (["{id}-send,Received,-30.00"], "unknown"),
+    (["{id}-se,Completed,30.00"], "unknown"),
+    (["{id}-send_1042,Completed,30.00"], "step_done"),
+]
+
+
+@pytest.mark.usefixtures("prompt_stops")
+def test_a_payout_is_sent_again_or_skipped_only_if_its_rows_are_plain(billing):
     broken.add("ann")
     with billing.start(with_mail) as client:
         client.submit(announce, Order(name="ann"), key="ann").outcome(WAIT_S)
@@ -382,24 +383,25 @@ def test_a_payout_is_sent_again_or_skipped_only_if_its_rows_are_plain(billing, r
     with billing.start(with_mail) as client:
         until(lambda: parked(client), ["ann"])
         (work,) = billing.ask("reconcile")["parked"]
-        assert answer_for(billing, work, "mail", rows) == answer
+        for rows, answer in PAYOUT_ANSWERS:
+            assert answer_for(billing, work, "mail", rows) == answer, rows
 
 
-@pytest.mark.parametrize(
-    ("rows", "answer"),
-    [
-        (["{id}-charge,Completed,30.00", "{id}-charge,Completed,-30.00"], "cancel"),
-        (["{id}-charge-rollback,Completed,-30.00"], "cancel"),
-        (["{id}-charge,Completed,-30.00"], "unknown"),
-        (["{id}-charge,Authorised,30.00"], "unknown"),
-    ],
-)
-def test_an_order_is_not_undone_or_repeated_while_its_money_may_have_moved(billing, rows, answer):
+CHARGE_ANSWERS = [
+    (["{id}-charge,Completed,30.00", "{id}-charge,Completed,-30.00"], "cancel"),
+    (["{id}-charge-rollback,Completed,-30.00"], "cancel"),
+    (["{id}-charge,Completed,-30.00"], "unknown"),
+    (["{id}-charge,Authorised,30.00"], "unknown"),
+]
+
+
+def test_an_order_is_not_undone_or_repeated_while_its_money_may_have_moved(billing):
     lose_trial(billing)
     with billing.start(app) as client:
         until(lambda: parked(client), ["ann"])
         (work,) = billing.ask("reconcile")["parked"]
-        assert answer_for(billing, work, "cards", rows) == answer
+        for rows, answer in CHARGE_ANSWERS:
+            assert answer_for(billing, work, "cards", rows) == answer, rows
 
 
 def test_a_scheduled_run_does_not_bill_what_an_earlier_lost_run_has_billed(billing):
@@ -416,6 +418,7 @@ def test_a_scheduled_run_does_not_bill_what_an_earlier_lost_run_has_billed(billi
     assert paid() == {"invoice": 1}
 
 
+@pytest.mark.usefixtures("prompt_stops")
 def test_each_provider_needs_an_export_unless_its_calls_may_be_repeated(billing):
     broken.update(("sent", "unsent"))
     with billing.start(with_mail) as client:
@@ -458,6 +461,13 @@ def test_sales_resume_early_on_the_record_and_the_export_then_shows_the_damage(b
     }
 
 
+@pytest.fixture(scope="module")
+def unused_data(tmp_path_factory):
+    data = str(tmp_path_factory.mktemp("unused") / "data")
+    connect(data, app=f"{__name__}:with_mail", in_process=True).close()
+    return data
+
+
 @pytest.mark.parametrize(
     ("words", "cause"),
     [
@@ -477,8 +487,8 @@ def test_sales_resume_early_on_the_record_and_the_export_then_shows_the_damage(b
         ("--resume-sales --dry-run", "without another action"),
     ],
 )
-def test_wrong_options_name_their_remedy(billing, words, cause):
-    billing.start(with_mail).close()
+def test_wrong_options_name_their_remedy(billing, unused_data, words, cause):
+    billing.data = unused_data
     done = billing.run("reconcile", *words.split())
     assert done.exit_code == 2
     assert cause in " ".join(done.output.replace("│", "").split())

@@ -335,13 +335,11 @@ def test_an_erased_transaction_has_no_content(billing: Billing) -> None:
     assert "paid" not in text
 
 
-@pytest.mark.parametrize("after", ["", "later", -1, True, 1.5, "1-G", "9" * 30])
-def test_a_malformed_position_is_refused(tmp_path, after) -> None:
-    with (
-        connect(tmp_path / "data", app=billing_app.app, in_process=True) as client,
-        pytest.raises(DefiniteError, match="E_INVALID_INPUT: after"),
-    ):
-        client.changes(after)
+def test_a_malformed_position_is_refused(tmp_path) -> None:
+    with connect(tmp_path / "data", app=billing_app.app, in_process=True) as client:
+        for after in "", "later", -1, True, 1.5, "1-G", "9" * 30:
+            with pytest.raises(DefiniteError, match="E_INVALID_INPUT: after"):
+                client.changes(after)
 
 
 async def test_a_token_follows_only_its_sagas_over_http(billing: Billing) -> None:
