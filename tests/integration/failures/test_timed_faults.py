@@ -8,7 +8,7 @@ from functools import cache
 import psutil
 import pytest
 
-from integration.load_command import raytx
+from forked_commands import run_command
 from integration.shop import APP, open_shop, order
 from needs import on_postgres
 from polling import WAIT_S, until
@@ -81,7 +81,7 @@ def status_of(shop, name):
 
 
 def advice(shop):
-    printed = raytx("status", "--json", "--data", str(shop.deployment.place.data)).stdout
+    printed = run_command("status", "--json", "--data", str(shop.deployment.place.data)).stdout
     return [one["what"] for one in json.loads(printed)["advice"]]
 
 

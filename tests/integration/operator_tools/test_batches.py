@@ -15,7 +15,17 @@ from integration.console_buttons import console_buttons
 from integration.sellers_app import Run
 from integration.sellers_rig import SellersMarket
 from polling import WAIT_S, until
-from raytx import App, BatchResult, DefiniteError, Flow, Operator, TransactionQuery, Tx, connect
+from raytx import (
+    App,
+    BatchResult,
+    DefiniteError,
+    Flow,
+    Operator,
+    RetryPolicy,
+    TransactionQuery,
+    Tx,
+    connect,
+)
 from raytx.admin.audit.auditor import audit
 from raytx.application.batch_flow import BATCH
 from raytx.cli.main import cli
@@ -162,7 +172,9 @@ def test_the_console_cancels_the_open_children(office):
 
 
 @pytest.mark.parametrize(("person", "step"), [("some", "redeem"), ("paid", "")])
-def test_a_parked_holder_keeps_its_turn_until_it_is_resolved(office, person, step):
+def test_a_parked_holder_keeps_its_turn_until_it_is_resolved(office, monkeypatch, person, step):
+    # By default, a rollback is parked only after 20 attempts, which take over half a minute.
+    monkeypatch.setitem(Tx.step.__kwdefaults__, "finish_retry", RetryPolicy(attempts_max=2))
     due = Due(folder=str(office.folder), person=person)
     office.client.start("get_stuck", due, key="stuck").answer(WAIT_S)
     [stuck] = until(lambda: office.client.transactions(TransactionQuery(parked=True)).answer())

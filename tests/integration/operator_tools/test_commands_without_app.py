@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from integration.load_command import raytx
+from forked_commands import run_command
 from polling import WAIT_S
 from raytx import connect
 
@@ -40,7 +40,7 @@ def test_an_operator_needs_no_secret_of_the_app(postgres_url, tmp_path, monkeypa
     monkeypatch.setenv("CLOUD_TOKEN", "placeholder")
 
     def run(*words):
-        done = raytx(*words, "--data", postgres_url)
+        done = run_command(*words, "--data", postgres_url)
         assert done.returncode == 0, done.stderr
         return done
 
@@ -48,7 +48,7 @@ def test_an_operator_needs_no_secret_of_the_app(postgres_url, tmp_path, monkeypa
         assert client.submit("book", {"size": 1}, key="one").outcome(WAIT_S).code == "FULL"
         monkeypatch.delenv("CLOUD_TOKEN")
         run("pause", "--service", "cloud", "--reason", "outage")
-        assert "raytx resume" in raytx("status", "--data", postgres_url).stdout
+        assert "raytx resume" in run_command("status", "--data", postgres_url).stdout
         run("resume", "--service", "cloud")
         shown = run("show", "one", "--json")
         assert json.loads(shown.stdout)["code"] == "FULL"

@@ -88,7 +88,10 @@ def test_an_input_has_one_fingerprint_in_either_order(client):
         assert stored(client, f"a{number}") == stored(client, f"b{number}"), INPUTS[number]
 
 
-def test_a_wrong_input_names_its_field_and_harms_no_other(client):
+@pytest.mark.usefixtures("prompt_interruptions")
+def test_a_wrong_input_names_its_field_and_harms_no_other(client, monkeypatch):
+    monkeypatch.setattr("raytx.orchestrator.shard.input_validation.VALIDATION_S_MAX", 0.5)
+
     def errors(client):
         inputs = [
             {},
