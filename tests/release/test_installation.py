@@ -5,6 +5,7 @@ import subprocess
 import sys
 import zipfile
 from email import message_from_bytes
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from raytx.cli.new import EXAMPLES
 from raytx.extras import LEFT_OUT_OF_SLIM
 from release.distributions import ROOT, build, checkout
 import os
+from samples import sample
 
 PACKAGES = {".": "raytx", "web": "raytx_web"}
 
@@ -30,9 +32,13 @@ def files_in(folder: Path, prefix: str) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize("project", PACKAGES)
-@pytest.mark.parametrize("has_links", [True, False])
-@pytest.mark.parametrize("through_sdist", [True, False])
+@pytest.mark.parametrize(
+    ("project", "has_links", "through_sdist"),
+    sample(
+        [(".", True, False), (".", False, True), ("web", True, True), ("web", False, False)],
+        long=[*product(PACKAGES, [True, False], [True, False])],
+    ),
+)
 def test_a_wheel_has_every_file_once(project, has_links, through_sdist, tmp_path):
     source, package = (
         checkout(tmp_path / "source", has_links=has_links) / project,
@@ -60,7 +66,9 @@ def contents_of(path: Path):
     return files, about["entry_points.txt"], message_from_bytes(about["METADATA"])
 
 
-@pytest.mark.parametrize(("has_links", "through_sdist"), [(True, False), (False, True)])
+@pytest.mark.parametrize(
+    ("has_links", "through_sdist"), sample([(False, True)], long=[(True, False), (False, True)])
+)
 def test_the_slim_wheel_differs_only_by_four_dependencies(has_links, through_sdist, tmp_path):
     source = checkout(tmp_path / "source", has_links=has_links)
     slim_source = source / "slim"
@@ -79,7 +87,9 @@ def test_the_slim_wheel_differs_only_by_four_dependencies(has_links, through_sdi
     assert set(map(Requirement, slim.get_all("Requires-Dist"))) == needed - named_in_errors
 
 
-@pytest.mark.parametrize(("project", "has_links"), [(".", False), ("slim", True)])
+@pytest.mark.parametrize(
+    ("project", "has_links"), sample([("slim", True)], long=[(".", False), ("slim", True)])
+)
 def test_an_installed_wheel_writes_the_same_projects_as_a_clone(project, has_links, tmp_path):
     source = checkout(tmp_path / "source", has_links=has_links) / project
     subprocess.run(["tar", "xf", build(source, "sdist")], cwd=tmp_path, check=True)
@@ -144,8 +154,13 @@ def test_an_editable_installation_restores_the_links(project, tmp_path):
     assert sorted(files_in(source / package, "")) == sorted(files_in(ROOT / project / package, ""))
 
 
-@pytest.mark.parametrize("has_links", [True, False])
-@pytest.mark.parametrize("kind", ["wheel", "editable"])
+@pytest.mark.parametrize(
+    ("has_links", "kind"),
+    sample(
+        [(True, "wheel"), (False, "editable")],
+        long=[*product([True, False], ["wheel", "editable"])],
+    ),
+)
 def test_the_web_folder_alone_says_what_to_do(has_links, kind, tmp_path):
     alone = (checkout(tmp_path / "source", has_links=has_links) / "web").rename(tmp_path / "web")
     with pytest.raises(subprocess.CalledProcessError) as failed:

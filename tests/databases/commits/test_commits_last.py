@@ -4,6 +4,7 @@ import random
 import threading
 from contextlib import closing, suppress
 from datetime import timedelta
+from itertools import product
 from unittest.mock import patch
 
 import psycopg
@@ -48,6 +49,7 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing.postgres_server import PostgresServer
 from raytx.wire.ids import make_id
 from raytx.wire.messages import first_execution
+from samples import sample
 
 pytestmark = [pytest.mark.each_dialect, pytest.mark.each_level, pytest.mark.gate_on_postgres]
 CAPTURED = ["prepare card", "commit card"]
@@ -248,8 +250,13 @@ def test_settle_asks_the_decider_and_leaves_the_order_in_doubt_without_it(rig, o
 
 
 @pytest.mark.postgres_only
-@pytest.mark.parametrize("choice", ["--commit", "--roll-back"])
-@pytest.mark.parametrize("trouble", ["is down", "lacks its receipts"])
+@pytest.mark.parametrize(
+    ("choice", "trouble"),
+    sample(
+        [("--commit", "is down"), ("--roll-back", "lacks its receipts")],
+        long=[*product(["--commit", "--roll-back"], ["is down", "lacks its receipts"])],
+    ),
+)
 def test_an_operator_cannot_answer_for_a_silent_decider(rig, ops, choice, trouble):
     assert rig.run(transfer, 1, 5).committed
     rig.stop()

@@ -37,6 +37,7 @@ from raytx.application.app import needs_votes
 from raytx.storage.engines import place_at
 from raytx.testing import with_fakes
 from raytx.testing.postgres_server import PostgresServer
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -131,7 +132,7 @@ def order(client, debits):
         return Counter(outcome.code for outcome in outcomes)
 
 
-@pytest.mark.parametrize("run", [pay, withdraw])
+@pytest.mark.parametrize("run", sample([pay], long=[pay, withdraw]))
 def test_orders_on_one_row_lose_no_update_and_run_about_twice(url, tmp_path, run):
     purses = Purses(url)
     app = app_of(purses, run=run)

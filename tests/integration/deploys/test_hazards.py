@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from datetime import timedelta
+from itertools import product
 
 import pytest
 from pydantic import BaseModel
@@ -26,6 +27,7 @@ from raytx import (
     connect,
 )
 from raytx.testing import Rule, check_app, given
+from samples import sample
 
 HERE = "test_hazards.py, line"
 modes = pytest.mark.parametrize("mode", HazardMode, ids=lambda mode: mode.name)
@@ -96,9 +98,15 @@ def app_of(*more, way="plain", **options):
 plain_app = app_of()
 
 
-@modes
+WAYS = ["refusal", "not yet", "counter.fail", "gateway.fail", "gather", "attempt"]
+
+
 @pytest.mark.parametrize(
-    "way", ["refusal", "not yet", "counter.fail", "gateway.fail", "gather", "attempt"]
+    ("way", "mode"),
+    [
+        *product(WAYS, [HazardMode.REFUSED]),
+        *product(sample(["refusal", "gather"], long=WAYS), [HazardMode.ALLOWED]),
+    ],
 )
 def test_a_flows_hazard_aborts_a_submitted_order_and_fails_the_contract_check(tmp_path, way, mode):
     is_returned = way in ("refusal", "not yet")

@@ -28,6 +28,7 @@ from raytx import (
 )
 from raytx.admin.deployed import open_log
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from samples import sample
 
 FAST = Settings(fail_fast=True)
 # What the next runs of each part raise or return.
@@ -137,9 +138,21 @@ def test_a_group_counts_as_its_members_would(raytx_connect):
     assert "NameError: typo" in client.submit("plain", Order()).outcome(WAIT_S).message
 
 
-@each_flow
 @pytest.mark.parametrize(
-    ("how", "part"), [("start", "state"), ("submit", "provider"), ("start", "flow")]
+    ("how", "part", "flow"),
+    [
+        ("start", "state", "plain"),
+        ("submit", "provider", "wrapped"),
+        ("start", "flow", "plain"),
+        *sample(
+            [],
+            long=[
+                ("start", "state", "wrapped"),
+                ("submit", "provider", "plain"),
+                ("start", "flow", "wrapped"),
+            ],
+        ),
+    ],
 )
 def test_other_work_is_parked_until_a_restart(raytx_connect, flow, how, part):
     SCRIPT[part] = [NameError("typo")]

@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from itertools import product
 from types import SimpleNamespace
 
 import pytest
@@ -42,10 +43,12 @@ from raytx.actors.runtime.providers.key_ages import _RunningClock
 from raytx.cli.main import cli
 from raytx.storage.engines import place_at
 from raytx.wire.messages import Kind
+from samples import sample
 
 HOUR_MS = 3_600_000
 WALLET_CALL_MS_MAX = 100
 FORGOTTEN = "E_KEY_FORGOTTEN"
+KINDS = ["prepare", "commit", "perform"]
 
 
 class Sale(BaseModel):
@@ -329,9 +332,20 @@ def shop(tmp_path, monkeypatch, request):
     shop.client._close_and_log(0)
 
 
-@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
-@pytest.mark.parametrize("is_down", [False, True])
-@pytest.mark.parametrize("has_effect", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "is_down", "has_effect"),
+    sample(
+        [
+            ("prepare", False, False),
+            ("prepare", True, True),
+            ("commit", True, False),
+            ("commit", False, True),
+            ("perform", False, False),
+            ("perform", True, True),
+        ],
+        long=[*product(KINDS, [False, True], [False, True])],
+    ),
+)
 def test_the_advice_for_a_forgotten_key_leaves_one_effect(shop, kind, is_down, has_effect):
     shop.fail(Sale(failing=kind, has_effect=has_effect))
     shop.pass_hours(7, is_down=is_down)
@@ -354,7 +368,7 @@ def test_the_advice_for_a_forgotten_key_leaves_one_effect(shop, kind, is_down, h
     assert wallet.effects.count(kind) == 1
 
 
-@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
+@pytest.mark.parametrize("kind", sample(["prepare"], long=KINDS))
 def test_a_call_is_retried_while_its_key_lasts_and_an_early_retry_adds_no_time(shop, kind):
     shop.fail(Sale(failing=kind))
     shop.pass_hours(5.5, is_down=True)
@@ -461,8 +475,13 @@ def test_the_retry_of_a_parent_is_no_answer_for_its_subflow(shop, caplog, has_ef
     assert ("rollback" in wallet.effects) is has_effect
 
 
-@pytest.mark.parametrize("kind", ["prepare", "perform"])
-@pytest.mark.parametrize("has_effect", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "has_effect"),
+    sample(
+        [("prepare", True), ("perform", False)],
+        long=[*product(["prepare", "perform"], [False, True])],
+    ),
+)
 def test_an_ask_is_not_repeated_under_a_forgotten_key_either(shop, kind, has_effect):
     shop.fail(Sale(failing=kind, has_effect=has_effect), flow=transfer)
     shop.pass_hours(7, is_down=True)
@@ -483,13 +502,18 @@ def test_an_ask_is_not_repeated_under_a_forgotten_key_either(shop, kind, has_eff
 @pytest.mark.parametrize(
     "command",
     [
-        "raytx reconcile --nothing-lost",
         "raytx reconcile --nothing-lost --yes",
         "raytx retry --parked",
-        "raytx retry --parked --yes",
         "raytx retry --code E_FAILOVER --yes",
-        "raytx retry --flow buy --yes",
         "raytx retry o1",
+        *sample(
+            [],
+            long=[
+                "raytx reconcile --nothing-lost",
+                "raytx retry --parked --yes",
+                "raytx retry --flow buy --yes",
+            ],
+        ),
     ],
 )
 def test_only_a_statement_about_the_order_is_an_answer_after_a_move(shop, monkeypatch, command):
@@ -573,7 +597,7 @@ def test_a_first_call_is_made_however_late_it_is(shop):
     assert sorted(wallet.effects) == ["commit", "perform", "prepare"]
 
 
-@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
+@pytest.mark.parametrize("kind", sample(["commit"], long=KINDS))
 def test_without_a_time_a_step_is_parked_until_a_deploy_names_the_real_one(shop, monkeypatch, kind):
     monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", None)
     shop.pass_hours(0, is_down=True)
@@ -633,8 +657,13 @@ def gate(shop, monkeypatch):
     return gate
 
 
-@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
-@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "is_down"),
+    sample(
+        [("prepare", True), ("commit", False), ("perform", True)],
+        long=[*product(KINDS, [False, True])],
+    ),
+)
 def test_calls_that_never_left_do_not_age_their_keys(shop, gate, kind, is_down):
     wallet.refusing = kind
     for number in range(20):
@@ -654,8 +683,10 @@ def test_calls_that_never_left_do_not_age_their_keys(shop, gate, kind, is_down):
         assert store.rows("SELECT * FROM calls") == []
 
 
-@pytest.mark.parametrize("is_found", [False, True])
-@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize(
+    ("is_found", "is_down"),
+    sample([(False, False), (True, True)], long=[*product([False, True], [False, True])]),
+)
 def test_only_polls_that_look_their_operation_up_outlast_its_key(shop, is_found, is_down):
     wallet.pending = NotYet(is_found=is_found)
     shop.client.start(buy, Sale(), key="o1").answer(WAIT_S)
@@ -716,7 +747,7 @@ def test_a_restore_does_not_trust_that_a_call_was_never_sent(shop):
     assert wallet.effects.count("commit") == 1
 
 
-@pytest.mark.parametrize("kind", ["prepare", "commit", "perform"])
+@pytest.mark.parametrize("kind", sample(["perform"], long=KINDS))
 def test_without_keys_only_a_call_that_never_left_is_repeated(shop, monkeypatch, kind):
     monkeypatch.setattr(ForgetfulWallet, "keys_kept_ms", 0)
     shop.pass_hours(0, is_down=True)

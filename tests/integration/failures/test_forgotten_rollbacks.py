@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from datetime import timedelta
 from functools import partial
+from itertools import product
 
 import pytest
 from msgspec.structs import replace
@@ -42,6 +43,7 @@ from raytx.orchestrator.core.flows import sleepers_rollbacks
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.transaction_log import store
 from raytx.storage.restores import ROLLBACK_NOTES_MS
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -305,7 +307,9 @@ def test_a_rollback_without_a_result_is_repeated(shop):
     until(lambda: provider.calls["rollback pay"] > 2)
 
 
-@pytest.mark.parametrize("name", ["prepare pay", "commit pay", "rollback pay", "perform thank"])
+@pytest.mark.parametrize(
+    "name", ["prepare pay", "rollback pay", *sample([], long=["commit pay", "perform thank"])]
+)
 def test_deploying_the_decorator_releases_a_parked_step(shop, monkeypatch, name):
     provider.unanswered = {name}
     shop.begin(aborts=name == "rollback pay")
@@ -487,20 +491,17 @@ def test_the_command_counts_only_the_statements_about_the_rollback(shop, earlier
     until(lambda: provider.calls["rollback pay"], calls + 2)
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
+def test_the_command_needs_the_statement_and_a_known_service(shop):
+    for options in (
         {"rollbacks_of": "cards"},
         {"rollbacks_of": "cards", "served": ["pay"]},
         {"rollbacks_of": "cards", "served": [], "step": "pay"},
         {"rollbacks_of": "cards", "served": [], "looked_up": False},
         {"rollbacks_of": "", "served": []},
         {"rollbacks_of": "crads", "served": []},
-    ],
-)
-def test_the_command_needs_the_statement_and_a_known_service(shop, options):
-    with pytest.raises(DefiniteError, match="rollbacks_of"):
-        Operator(shop.client).retry(TransactionQuery(), who="ann", **options)
+    ):
+        with pytest.raises(DefiniteError, match="rollbacks_of"):
+            Operator(shop.client).retry(TransactionQuery(), who="ann", **options)
 
 
 @pytest.mark.parametrize("way", ["command", "advice", "restart", "no copy", "decorator"])
@@ -544,10 +545,13 @@ def test_a_sleepers_rollback_is_parked_once_its_flow_is_decided(shop):
     assert (provider.calls["rollback pay"], provider.calls["rollback first"]) == (1, 1)
 
 
+SALES = [{}, {"operation": "fallback"}, {"operation": "fallback", "has_pivot": True}]
+
+
 @pytest.mark.parametrize(
-    "sale", [{}, {"operation": "fallback"}, {"operation": "fallback", "has_pivot": True}]
+    ("sale", "restarts"),
+    sample([*zip(SALES, [True, False, True], strict=True)], long=[*product(SALES, [False, True])]),
 )
-@pytest.mark.parametrize("restarts", [False, True])
 def test_a_refund_that_has_taken_effect_is_resolved_before_the_decision(shop, sale, restarts):
     provider.unanswered = {"rollback pay"}
     shop.begin(try_then_wait, **sale)
@@ -584,7 +588,7 @@ def test_the_rollback_of_a_parked_flow_is_released_without_retrying_the_flow(sho
     assert provider.calls["rollback pay"] == 2
 
 
-@pytest.mark.parametrize("set_up", SET_UPS)
+@pytest.mark.parametrize("set_up", sample(SET_UPS[:2], long=SET_UPS))
 def test_only_a_void_is_repeated_without_a_statement(set_up, request, tmp_path):
     books = tmp_path / "books"
     books.mkdir()

@@ -18,6 +18,7 @@ from raytx.orchestrator.transaction_log import actor as log_actor
 from raytx.orchestrator.transaction_log import eraser
 from raytx.shared_policy import late_requests
 from raytx.storage.engines import place_at
+from samples import sample
 from signals import send_signal
 from stored_data.erasing import places_of
 
@@ -125,7 +126,15 @@ def test_a_late_rollback_outlasts_an_outage_but_not_for_ever(hotel, caplog, monk
     until(hotel.knows_guest, expected=False)
 
 
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("hotel", "restarts"),
+    [
+        ("sqlite", False),
+        on_postgres("postgres", True),
+        *sample([], long=[("sqlite", True), on_postgres("postgres", False)]),
+    ],
+    indirect=["hotel"],
+)
 def test_an_erasure_returns_at_once_and_completes_after_the_last_rollback(hotel, restarts):
     hotel.abort()
     let_arrive(hotel.books)
@@ -274,6 +283,7 @@ def test_a_hold_that_a_sleeping_flow_cannot_release_is_logged(hotel, tmp_path, c
     assert (len(hotel.books.calls("prepare")), len(hotel.books.rooms())) == (1, 1)
 
 
+@pytest.mark.needs_ray
 def test_on_ray_a_pending_erasure_costs_no_rollback_after_a_crash(request, tmp_path):
     with deployed(APP, "on Ray", request) as client:
         books = start(client, "by_reference", tmp_path, "lost")

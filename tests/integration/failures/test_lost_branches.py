@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from datetime import timedelta
+from itertools import cycle, product
 
 import pytest
 from pydantic import BaseModel
@@ -10,6 +11,7 @@ from integration.billing import billing, write_export  # noqa: F401 - a fixture
 from integration.recovery_rig import await_committed, await_parked
 from polling import WAIT_S, until
 from raytx import Abort, App, Call, Event, Flow, Operator, Refused, Service, StepError, Tx
+from samples import sample
 
 # ruff: noqa: F811 - the tests take the fixture
 
@@ -131,6 +133,9 @@ async def after_an_unlisted_refusal(tx, _choice):
 
 BRANCHING = [by_name, by_name_then_wait, by_operation, by_provider, by_longer_name, by_text]
 DETOURS = [after_saving, after_another_provider, after_a_decline, after_an_unlisted_refusal]
+PAYMENTS = [*BRANCHING, *DETOURS]
+# What an export may append to a reference.
+TEXTS = ["_1042", ""]
 OTHER = Choice(is_main=False, card="other")
 
 
@@ -142,7 +147,7 @@ def flow_of(pay, services):
     return Flow(name=name, input=Order, run=run, services=services, events=[chosen, shipped])
 
 
-flows = [flow_of(pay, [cards, wallets]) for pay in (*BRANCHING, *DETOURS)]
+flows = [flow_of(pay, [cards, wallets]) for pay in PAYMENTS]
 app = App(flows=[*flows, flow_of(by_name, [cards])])
 
 
@@ -196,8 +201,9 @@ def test_an_answer_by_hand_stops_it_too(billing):
     assert len(records) == 1
 
 
-@pytest.mark.parametrize("text", ["", "_1042"])
-@pytest.mark.parametrize("pay", [*BRANCHING, *DETOURS])
+@pytest.mark.parametrize(
+    ("pay", "text"), sample([*zip(PAYMENTS, cycle(TEXTS))], long=[*product(PAYMENTS, TEXTS)])
+)
 def test_the_path_of_the_lost_run_raises_no_question(billing, tmp_path, pay, text):
     lose_payment(billing, f"{pay.__name__}_2")
     before = records.copy()

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from itertools import product
 
 import pytest
 from pydantic import BaseModel
@@ -33,6 +34,7 @@ from raytx import (
 from raytx.cli.main import cli
 from raytx.storage.engines import place_at
 from raytx.testing.postgres_server import find_programs
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -284,8 +286,13 @@ def postgres_shop(postgres_url, monkeypatch):
     yield from running(PostgresShop(postgres_url), monkeypatch)
 
 
-@pytest.mark.parametrize("flow", [pay_then_wait, wait_in_attempt])
-@pytest.mark.parametrize("answer", [NOT_SERVED, NOTHING_LOST])
+@pytest.mark.parametrize(
+    ("flow", "answer"),
+    sample(
+        [(pay_then_wait, NOT_SERVED), (wait_in_attempt, NOTHING_LOST)],
+        long=[*product([pay_then_wait, wait_in_attempt], [NOT_SERVED, NOTHING_LOST])],
+    ),
+)
 def test_a_repeated_timeout_does_not_repeat_the_refund(shop, flow, answer):
     shop.sell(flow)
     shop.lose_refund("timeout")
@@ -317,7 +324,9 @@ def test_a_repeated_event_does_not_repeat_the_refund(shop):
     shop.stopped_refund()
 
 
-@pytest.mark.parametrize("answer", ["raytx retry o1", NOT_SERVED, NOTHING_LOST])
+@pytest.mark.parametrize(
+    "answer", sample([NOT_SERVED], long=["raytx retry o1", NOT_SERVED, NOTHING_LOST])
+)
 def test_a_cancel_after_an_answer_does_not_repeat_the_refund(shop, answer):
     shop.sell(pay_then_sleep)
     shop.lose_refund("cancel")
@@ -358,7 +367,9 @@ def test_an_undo_after_the_close_does_not_repeat_the_refund(shop):
     until(lambda: calls["refund"], 2)
 
 
-@pytest.mark.parametrize("flow", [sleep_then_pay, sleep_then_subflow, sold_out])
+@pytest.mark.parametrize(
+    "flow", sample([sleep_then_subflow], long=[sleep_then_pay, sleep_then_subflow, sold_out])
+)
 def test_a_step_behind_a_timer_that_outlasts_the_loss_is_refunded(shop, flow):
     shop.sell(flow)
     shop.restore()
@@ -386,7 +397,7 @@ def test_a_harmless_repeat_is_sent(shop, monkeypatch, operation, kept_hours):
     assert calls["refund"] == 2
 
 
-@pytest.mark.parametrize("flow", [pay_then_wait, wait_in_attempt])
+@pytest.mark.parametrize("flow", sample([pay_then_wait], long=[pay_then_wait, wait_in_attempt]))
 def test_a_restored_dump_does_not_repeat_the_refund(postgres_shop, flow):
     shop = postgres_shop
     shop.sell(flow)

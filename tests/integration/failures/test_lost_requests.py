@@ -23,6 +23,7 @@ from raytx.console.security import Access
 from raytx.serve import create_app
 from raytx.storage.data_directory import DataDirectory
 from raytx.storage.place import Loss, Place
+from samples import sample
 from unit.console.site import ConsoleSite, form_token
 
 # ruff: noqa: F811 - the tests take the fixture
@@ -161,8 +162,22 @@ def test_a_planned_move_is_refused_if_lost_commits_were_counted(billing, monkeyp
 
 
 @ON_SQLITE
-@pytest.mark.parametrize("way", ["submit", "start", "http"])
-@pytest.mark.parametrize(("flow", "parked"), [("collect", "ann"), ("delegate", "collect/ann")])
+@pytest.mark.parametrize(
+    ("way", "flow", "parked"),
+    [
+        ("submit", "collect", "ann"),
+        ("start", "delegate", "collect/ann"),
+        ("http", "collect", "ann"),
+        *sample(
+            [],
+            long=[
+                ("submit", "delegate", "collect/ann"),
+                ("start", "collect", "ann"),
+                ("http", "delegate", "collect/ann"),
+            ],
+        ),
+    ],
+)
 def test_a_listed_order_charges_no_card_twice(billing, way, flow, parked) -> None:
     def send(key: str) -> None:
         if way == "http":

@@ -5,8 +5,10 @@ import pytest
 from integration.billing import billing, keys  # noqa: F401 - a fixture
 from integration.recovery_app import Cards, approved
 from integration.recovery_rig import await_committed, await_parked, recovery  # noqa: F401
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import TransactionQuery
+from samples import sample
 
 pytestmark = pytest.mark.gate_on_postgres
 
@@ -30,7 +32,15 @@ def lose_child(recovery, **how):
     recovery.billing.restore(backup)
 
 
-@pytest.mark.parametrize("parent", ["deliver", "deliver_all"])
+@pytest.mark.parametrize(
+    ("billing", "parent"),
+    [
+        ("sqlite", "deliver_all"),
+        on_postgres("postgres", "deliver"),
+        *sample([], long=[("sqlite", "deliver"), on_postgres("postgres", "deliver_all")]),
+    ],
+    indirect=["billing"],
+)
 def test_a_lost_child_keeps_its_reference_under_another_parent(recovery, parent):
     lose_child(recovery)
     with recovery.start() as client:
@@ -139,11 +149,11 @@ def test_orders_that_have_expired_before_the_backup_are_not_listed(recovery, mon
         assert recovery.listed(recovery.reconcile()) == {"lost": "lost"}
 
 
+@ON_SQLITE
 @pytest.mark.parametrize(
     ("flow", "is_submitted"),
-    [("bill_quickly", False), ("bill_quickly", True), ("bill_in_turn", True)],
+    [("bill_quickly", False), ("bill_in_turn", True), *sample([], long=[("bill_quickly", True)])],
 )
-@ON_SQLITE
 def test_paid_work_outwaits_its_deadline_in_a_queue(recovery, monkeypatch, flow, is_submitted):
     names = [f"n{number}" for number in range(18)]
     backup = recovery.back_up_empty()
@@ -234,13 +244,18 @@ def submit_again(recovery, client, steps):
 @pytest.mark.parametrize(
     ("steps", "text"),
     [
-        (["charge"], "_1042"),
-        (["charge"], "1042"),
-        (["charge"], ".1042"),
         (["pay"], "ment"),
-        (["charge_rest"], ""),
         (["charge", "charge_rest"], ""),
         (["deposit", "rest"], "_1042"),
+        *sample(
+            [],
+            long=[
+                (["charge"], "_1042"),
+                (["charge"], "1042"),
+                (["charge"], ".1042"),
+                (["charge_rest"], ""),
+            ],
+        ),
     ],
 )
 def test_text_after_a_reference_is_no_part_of_its_step(recovery, steps, text):
@@ -265,7 +280,7 @@ def test_an_order_is_unclear_if_two_of_its_steps_fit_a_row(recovery):
 
 
 @ON_SQLITE
-@pytest.mark.parametrize("text", ["", "_1042"])
+@pytest.mark.parametrize("text", sample(["_1042"], long=["", "_1042"]))
 def test_no_step_is_sent_for_the_row_of_an_operation_with_a_longer_name(recovery, text):
     with recovery.start() as client:
         handle = client.submit("bill_chosen_card", recovery.input(name="ann"), key="ann")

@@ -72,7 +72,7 @@ def submit(client, flow, service, name, **fields):
     return client.submit(flow, order, key=order.name, deadline_ms=WAIT_S * 1_000)
 
 
-@pytest.mark.parametrize("set_up", SET_UPS)
+@pytest.mark.parametrize("set_up", sample(SET_UPS[:2], long=SET_UPS))
 def test_a_long_outage_parks_only_the_calls_that_may_have_been_sent(set_up, request):
     with Bank() as bank, deployed(APP, set_up, request, SETTINGS) as client:
         port = bank.server_port

@@ -94,7 +94,7 @@ def check_race(market, call, disturb=lambda: None):
     assert (market.books.calls("ann", call), market.books.count("ann", call)) == (2, 1)
 
 
-@pytest.mark.parametrize("call", CALLS)
+@pytest.mark.parametrize("call", sample(["hold", "capture", "unfee"], long=list(CALLS)))
 def test_no_statement_counts_until_the_resent_call_has_ended(market, call):
     check_race(market, call)
     events = json.loads(market.run("raytx show ann --json"))["events"]
@@ -102,7 +102,7 @@ def test_no_statement_counts_until_the_resent_call_has_ended(market, call):
     assert codes[-3:] == [FORGOTTEN, UNDER_WAY, FORGOTTEN]
 
 
-@pytest.mark.parametrize("call", ["pay", "bonus"])
+@pytest.mark.parametrize("call", sample(["bonus"], long=["pay", "bonus"]))
 def test_a_restart_does_not_end_a_call(market, call):
     check_race(market, call, market.restart)
 
@@ -136,11 +136,9 @@ def test_the_rollback_of_a_sleeping_flow_is_under_way_too(market):
 @pytest.mark.parametrize(
     ("call", "step"),
     [
-        ("reserve", "reserve"),
         ("wire", "wire"),
-        ("settle", "reserve"),
         ("refund", "reserve"),
-        ("tip", "tip"),
+        *sample([], long=[("reserve", "reserve"), ("settle", "reserve"), ("tip", "tip")]),
     ],
 )
 def test_a_call_that_failed_at_once_is_under_way_until_its_time_limit(market, call, step):

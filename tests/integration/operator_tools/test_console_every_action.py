@@ -7,6 +7,7 @@ import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from html import unescape
+from itertools import product
 from typing import NamedTuple
 from urllib.parse import urlencode
 
@@ -21,6 +22,7 @@ from polling import WAIT_S, until
 from raytx.errors import ErrorCode
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.policy.parking import ENDS, End
+from samples import sample
 from skipped_calls import skip_lost_calls
 
 CALLS = ("hold", "slot", "pay", "fee", "capture", "bonus")
@@ -55,6 +57,16 @@ REASONS = [
 FORCED = sorted(
     set(ENDS) - {reason.code for reason in REASONS} - {ErrorCode.FAILOVER, ErrorCode.CALL_UNDER_WAY}
 )
+# One call of each kind, and a refusal after the decision. The rare codes cover a flow's bug.
+TYPICAL_REASONS = [
+    Reason(FORGOTTEN, "slot", is_dropped=False),
+    Reason(FORGOTTEN, "pay", is_dropped=True),
+    Reason(FORGOTTEN, "capture", is_dropped=False),
+    Reason(FORGOTTEN, "bonus", is_dropped=True),
+    Reason("BOUNCED", then="bounce"),
+]
+# One code that a retry ends, and one that it does not.
+TYPICAL_FORCED = list({End.RETRY in ENDS[code]: code for code in FORCED}.values())
 
 
 class Clerk:
@@ -155,12 +167,12 @@ def market(tmp_path, monkeypatch):
         yield market
 
 
-@pytest.mark.parametrize("reason", REASONS, ids=str)
+@pytest.mark.parametrize("reason", sample(TYPICAL_REASONS, long=REASONS), ids=str)
 def test_nobody_pays_twice(market, reason):
     take_every_action(market, park_all(market, reason))
 
 
-@pytest.mark.parametrize("code", FORCED)
+@pytest.mark.parametrize("code", sample(TYPICAL_FORCED, long=FORCED))
 def test_nobody_pays_twice_with_a_rare_code(market, monkeypatch, code):
     # A shard only records a code that no retry ends.
     method = "park_order" if End.RETRY in ENDS[code] else "record"
@@ -171,8 +183,13 @@ def test_nobody_pays_twice_with_a_rare_code(market, monkeypatch, code):
     take_every_action(market, park_all(market, Reason(code, then="bug")))
 
 
-@pytest.mark.parametrize("is_served", [False, True])
-@pytest.mark.parametrize("then", ["approval first", "bounce"])
+@pytest.mark.parametrize(
+    ("then", "is_served"),
+    sample(
+        [("approval first", True), ("bounce", False)],
+        long=[*product(["approval first", "bounce"], [False, True])],
+    ),
+)
 def test_nobody_pays_twice_after_a_restore(market, monkeypatch, then, is_served):
     """The backup has orders that are asleep before their calls, or that have a step left."""
     sellers = [f"s{number}" for number in range(ORDERS)]

@@ -27,7 +27,15 @@ def now() -> datetime:
     return datetime.fromtimestamp(time.time_ns() / 1e9, UTC)
 
 
-@pytest.mark.parametrize("saga", ["fee", "collect"])
+@pytest.mark.parametrize(
+    ("billing", "saga"),
+    [
+        ("sqlite", "fee"),
+        on_postgres("postgres", "collect"),
+        *sample([], long=[("sqlite", "collect"), on_postgres("postgres", "fee")]),
+    ],
+    indirect=["billing"],
+)
 @pytest.mark.gate_on_postgres
 def test_a_delayed_submit_sleeps_until_its_time(billing: Billing, saga: str) -> None:
     app = ONLY_SAGAS if saga == "fee" else billing_app.app
@@ -50,16 +58,12 @@ def test_a_delayed_submit_sleeps_until_its_time(billing: Billing, saga: str) -> 
     assert billing.run("audit").exit_code == 0
 
 
-@pytest.mark.parametrize(
-    "at", [now().replace(tzinfo=None), timedelta(1), "today", now() + 401 * DAY], ids=type
-)
 @pytest.mark.gate_on_postgres
-def test_a_start_time_is_checked(tmp_path, at) -> None:
-    with (
-        connect(tmp_path / "data", app=billing_app.app, in_process=True) as client,
-        pytest.raises(DefiniteError, match="E_INVALID_INPUT: at: "),
-    ):
-        client.submit("fee", ANN, at=at)
+def test_a_start_time_is_checked(tmp_path) -> None:
+    with connect(tmp_path / "data", app=billing_app.app, in_process=True) as client:
+        for at in now().replace(tzinfo=None), timedelta(1), "today", now() + 401 * DAY:
+            with pytest.raises(DefiniteError, match="E_INVALID_INPUT: at: "):
+                client.submit("fee", ANN, at=at)
 
 
 @pytest.mark.gate_on_postgres
