@@ -11,15 +11,18 @@ import os
 import signal
 import site
 from collections.abc import Callable, Generator
-from functools import cache
 from pathlib import Path
 
 import pytest
-import typer.main
-from loguru._better_exceptions import ExceptionFormatter
 
 from actor_errors import WATCH, actors_watched  # noqa: F401 - a fixture
 from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
+from done_once import (  # noqa: F401 - fixtures
+    commands_built_once,
+    library_folders_found_once,
+    own_source_hashed_once,
+    templates_compiled_once,
+)
 from integration.console_browser import browser_installed  # noqa: F401 - a fixture
 from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
 from needs import programs_noted, pytest_itemcollected, pytest_runtest_call, pytest_runtest_logstart  # noqa: F401 - a fixture and hooks
@@ -87,23 +90,6 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
         )
         changed.setenv("XDG_STATE_HOME", str(path / "state"))
         changed.setenv("HOME", str(path))
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def commands_built_once() -> Generator[None]:
-    """Build the commands once; `CliRunner` would spend most of each call rebuilding them."""
-    with pytest.MonkeyPatch.context() as changed:
-        changed.setattr("typer.testing._get_command", cache(typer.main.get_command), raising=False)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def library_folders_found_once() -> Generator[None]:
-    """For each new sink, loguru spends 25 ms on finding the folders of Python's libraries."""
-    found_once = staticmethod(cache(ExceptionFormatter._get_lib_dirs))
-    with pytest.MonkeyPatch.context() as changed:
-        changed.setattr(ExceptionFormatter, "_get_lib_dirs", found_once)
         yield
 
 

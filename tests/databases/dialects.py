@@ -1,6 +1,7 @@
 """What the shared tests need to do differently on PostgreSQL and on MySQL."""
 
 from contextlib import closing, contextmanager, suppress
+from functools import cache
 from uuid import uuid4
 
 import psycopg
@@ -51,7 +52,7 @@ class OnPostgres:
 
     def create(self, server, name):
         # Copying the files takes half the time, unless the server has to sync them.
-        strategy = " STRATEGY FILE_COPY" if server._settings.get("fsync") == "off" else ""
+        strategy = " STRATEGY FILE_COPY" if _copies_files_quickly(server) else ""
         server.sql(f"CREATE DATABASE {name}{strategy}")
 
     def drop(self, server, url):
@@ -123,6 +124,13 @@ class OnMysql:
 
 def on(url: str) -> OnPostgres | OnMysql:
     return OnMysql() if url.startswith("mysql") else OnPostgres()
+
+
+@cache
+def _copies_files_quickly(server) -> bool:
+    """PostgreSQL 14 always copies the files, and has no option for it."""
+    has_option = int(server.sql("SHOW server_version_num")) >= 150_000
+    return has_option and server.sql("SHOW fsync") == "off"
 
 
 def sql(url: str, statement: str):

@@ -5,18 +5,13 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
-from jinja2 import Environment, FileSystemBytecodeCache
 
-import raytx
 from integration.shop import Shop, open_shop
 from raytx.definitions.settings import Settings
-from raytx.deploy.check import app_definitions
 from raytx.deploy.processes.ray_head import leave, open_head
-from raytx.web_safety import pages
 
 # By default, Ray samples the machine and all processes every 5 s. No test reads these samples.
 os.environ["REPORTER_UPDATE_INTERVAL_MS"] = "600000"
@@ -26,30 +21,6 @@ MODULES = [
     "raytx.actors.shop",
     "raytx.actors.runtime.service_actor",
 ]
-
-
-@pytest.fixture(scope="session", autouse=True)
-def templates_compiled_once(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Each new console would spend a second or more on compiling its pages."""
-    compiled = FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
-    with pytest.MonkeyPatch.context() as changed:
-        changed.setattr(pages, "Environment", partial(Environment, bytecode_cache=compiled))
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def own_source_hashed_once() -> Iterator[None]:
-    """An app with one of raytx's services, such as `Turns`, hashes all of raytx at each start."""
-    digests_of = app_definitions._file_digests
-    package = Path(raytx.__file__).parent
-    own = list(digests_of(package))
-    with pytest.MonkeyPatch.context() as changed:
-        changed.setattr(
-            app_definitions,
-            "_file_digests",
-            lambda path: own if path == package else digests_of(path),
-        )
-        yield
 
 
 @pytest.fixture

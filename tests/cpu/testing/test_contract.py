@@ -26,6 +26,7 @@ from raytx.errors import DefiniteError
 from raytx.testing import check_app, check_service
 from raytx.testing.contract.report import Rule
 from raytx.testing.contract.side_effects import NondeterminismCheck
+from samples import sample
 from unit.testing import wrong_services as wrong
 
 SAMPLES = {"take": [{"quantity": quantity} for quantity in (1, 6, 11, -1)]}
@@ -50,7 +51,7 @@ def broken(report):
 
 @pytest.mark.parametrize("service", app.services, ids=lambda service: service.name)
 def test_the_shipped_services_keep_the_contract(service):
-    (report,) = check_app(app, services=[service.name], examples=5, cases=8, seed=1)
+    (report,) = check_app(app, services=[service.name], examples=5, cases=sample(2, long=8), seed=1)
     assert str(report).startswith(f"service {service.name} keeps the contract (")
     assert report.ok
     assert all(counts["yes"] >= 4 for counts in report.answers.values())
@@ -298,7 +299,7 @@ def test_explicit_requests_and_an_opening_are_used():
 
 
 def test_the_shop_keeps_the_contract_with_its_flows():
-    reports = check_app(shop.app, examples=5, cases=8, seed=1)
+    reports = check_app(shop.app, examples=5, cases=sample(2, long=8), seed=1)
     assert {*shop.app.by_service, *shop.app.by_flow} <= {report.service for report in reports}
     assert [str(report) for report in reports if not report.ok] == []
 

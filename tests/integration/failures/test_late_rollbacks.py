@@ -284,6 +284,7 @@ def test_a_hold_that_a_sleeping_flow_cannot_release_is_logged(hotel, tmp_path, c
 
 
 @pytest.mark.needs_ray
+@pytest.mark.gate_on_ray
 def test_on_ray_a_pending_erasure_costs_no_rollback_after_a_crash(request, tmp_path):
     with deployed(APP, "on Ray", request) as client:
         books = start(client, "by_reference", tmp_path, "lost")

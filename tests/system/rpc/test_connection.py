@@ -180,6 +180,7 @@ async def test_a_slow_call_does_not_delay_others(meeting):
 @pytest.mark.parametrize(
     ("method", "text"), [("refuse", "that is no batch"), ("fail", "ZeroDivisionError: by nothing")]
 )
+@pytest.mark.breaks_an_actor
 async def test_an_exception_in_a_method_gives_an_unknown_outcome_just_as_over_ray(
     meeting, method, text
 ):

@@ -27,6 +27,7 @@ from raytx.testing import check_app, provider_books
 from raytx.testing.contract import flows
 from raytx.testing.contract.branch import Branch
 from raytx.testing.contract.clean_run import CleanRun
+from samples import sample
 
 
 class Sale(BaseModel):
@@ -156,7 +157,7 @@ def no_other_processes(monkeypatch):
 
 @pytest.mark.parametrize("careless", ["void", "refund"])
 def test_the_order_of_the_flows_does_not_decide_which_handlers_are_checked(careless):
-    for order in list(permutations([place, pay, cancel, refund]))[::5]:
+    for order in list(permutations([place, pay, cancel, refund]))[:: sample(23, long=5)]:
         reports = reports_of(*order, careless=careless)
         (problem,) = problems_in(reports)
         assert "swallowed_error" in problem, order
