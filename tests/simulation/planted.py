@@ -1,31 +1,25 @@
 """Searches small generated schedules for the finding that a planted bug must cause."""
 
-from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from unittest.mock import patch
 
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
-from raytx.testing.simulation.schedule import Run
 from simulation.generated import BLOCK, simulator
+from simulation.seed_search import Schedules, find_bug
 
-SEEDS_MAX = 500
 _SMALL = {"transactions": 4, "mix": 0.7, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 
 
-def small_runs(*, on_disk: bool = False, **options: object) -> Iterator[Run]:
-    for seed in range(SEEDS_MAX):
-        chosen = Options(first_example=BLOCK * seed, **_SMALL | options)
-        yield simulator(on_disk=on_disk).run(seed, chosen)
-
-
-def is_found(bug: AbstractContextManager, text: str, **options: object) -> bool:
-    """Whether a schedule reports the text with the bug, and passes without the bug."""
+def small_schedules(**options: object) -> Schedules:
+    # The app's opening must run before a bug is planted.
     healthy = simulator()
-    with bug:
-        failed = (run for run in small_runs(**options) if run.violation)
-        run = next((run for run in failed if text in run.violation.text), None)
-    return run is not None and healthy.run(run.seed, run.options).violation is None
+    return lambda seed: healthy.run(seed, Options(first_example=BLOCK * seed, **_SMALL | options))
+
+
+def assert_found(bug: AbstractContextManager, text: str, **options: object) -> None:
+    """Require a schedule that reports the text with the bug, and passes without the bug."""
+    find_bug(bug, small_schedules(**options), text)
 
 
 def instead(owner: type, name: str, wrong=lambda *_, **__: None):

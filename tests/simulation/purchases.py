@@ -5,6 +5,7 @@ flows are both paid in the lost period and sensitive to the time at which they r
 """
 
 from contextlib import suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cache
 from typing import override
@@ -104,3 +105,10 @@ class Purchases(Workload):
 @cache
 def simulator() -> Simulator:
     return Simulator(Purchases(app, "order"), empty=with_empty_databases(app))
+
+
+@cache
+def simulator_without_database() -> Simulator:
+    """For orders that book nothing. With a database, a disaster always follows one of its votes."""
+    flows = [replace(flow, services=[app.by_service["carrier"]]) for flow in app.flows]
+    return Simulator(Purchases(App(flows=flows), "order"))

@@ -1,6 +1,6 @@
 """The simulator reports an order that aborts because of another one's trouble."""
 
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -9,15 +9,24 @@ from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.policy import holds
 from raytx.testing import Options
 from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.schedule import Run
 from raytx.wire.records import Begun, Decided, Decision
 from raytx.wire.stored_messages import reason_in
-from simulation import waiters
+from simulation import transfers, waiters
 from simulation.engine.checks.bystanders import lost_work
 from simulation.generated import BLOCK
-from simulation.transfers import simulator
+from simulation.seed_search import Schedules, find_bug
 
 _NEVER_WAITS = HeldKeys, "screen", lambda _self, _txn, _progress, reply: reply
 _NEVER_REWINDS = holds, "on_uncaught_refusal", lambda *_, **__: None
+
+
+def loads_of(workload: ModuleType) -> Schedules:
+    def run(block: int) -> Run:
+        options = Options(transactions=4, first_example=BLOCK * block, delay_ms=10)
+        return workload.simulator().run(block, options)
+
+    return run
 
 
 @pytest.mark.parametrize(
@@ -29,21 +38,13 @@ _NEVER_REWINDS = holds, "on_uncaught_refusal", lambda *_, **__: None
     ],
 )
 def test_a_planted_bug_is_found(bug: tuple, text: str) -> None:
-    loads = (Options(transactions=4, first_example=BLOCK * n, delay_ms=10) for n in range(200))
-    with patch.object(*bug):
-        runs = (simulator().run(0, options) for options in loads)
-        run = next(run for run in runs if run.violation and text in run.violation.text)
+    run = find_bug(patch.object(*bug), loads_of(transfers), text)
     assert run.violation.guarantee == Guarantee.SPARED
-    assert simulator().run(0, run.options).violation is None
 
 
 def test_a_waiter_that_never_steps_aside_is_found() -> None:
-    loads = (Options(transactions=4, first_example=BLOCK * n, delay_ms=10) for n in range(200))
-    with patch.object(holds, "allows_stepping_aside", return_value=False):
-        runs = (waiters.simulator().run(0, options) for options in loads)
-        run = next(run for run in runs if run.violation)
-    assert "without any fault, the good order" in run.violation.text
-    assert waiters.simulator().run(0, run.options).violation is None
+    bug = patch.object(holds, "allows_stepping_aside", return_value=False)
+    assert "without any fault, the good order" in find_bug(bug, loads_of(waiters)).violation.text
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from raytx.testing.simulation.callers.operator import SimulatedOperator
 from raytx.testing.simulation.checks import invariants
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.stores.storage import JournalStores
-from simulation.planted import is_found
+from simulation.planted import assert_found
 
 
 @pytest.mark.parametrize(
@@ -23,4 +23,4 @@ from simulation.planted import is_found
 )
 def test_an_exception_is_reported_with_its_schedule(owner, name, error) -> None:
     bug = patch.object(owner, name, side_effect=error)
-    assert is_found(bug, f"raised {type(error).__name__}: {error}", transactions=1, acts=1)
+    assert_found(bug, f"raised {type(error).__name__}: {error}", transactions=1, acts=1)

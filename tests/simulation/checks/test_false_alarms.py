@@ -6,8 +6,6 @@ Each test searches for its situation, so a change of timing cannot leave it test
 from collections.abc import Callable
 from unittest.mock import patch
 
-import pytest
-
 from raytx.testing import Options
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
@@ -15,20 +13,15 @@ from raytx.wire.messages import Kind, OutcomeStatus, Status
 from raytx.wire.records import TransactionState
 from seeded.catch import simulator
 from simulation.engine.processes.service_timing import PromptService
+from simulation.seed_search import pass_until
 from tests.comparison.orders import Goal, Order, pay
 from tests.comparison.orders import Workload as ComparedWorkload
 from tests.comparison.shop import simulate
 from tests.comparison.workloads import DECLINE, INSERT
 
-SEEDS_MAX = 3_000
 
-
-def pass_until(
-    has_occurred: Callable[[SimulatedCluster], bool],
-    workload: str,
-    options: Options,
-    *,
-    first: int = 0,
+def pass_until_cluster(
+    has_occurred: Callable[[SimulatedCluster], bool], workload: str, options: Options
 ) -> None:
     """Require schedules to pass, up to the first one in which the situation has occurred."""
     findings = schedule.findings
@@ -39,11 +32,7 @@ def pass_until(
         occurred.append(has_occurred(cluster))
 
     with patch.object(schedule, "findings", observed):
-        for seed in range(first, first + SEEDS_MAX):
-            assert simulator(workload).run(seed, options).violation is None, seed
-            if any(occurred):
-                return
-    pytest.fail(f"the situation occurred in none of {SEEDS_MAX} schedules")
+        pass_until(lambda seed: simulator(workload).run(seed, options), lambda _: any(occurred))
 
 
 def has_doubled_append(cluster: SimulatedCluster) -> bool:
@@ -60,8 +49,7 @@ def test_a_doubled_submit_may_commit_after_its_first_copy_was_rejected() -> None
     options = Options(
         transactions=6, spread_ms=600, phase_ms=300, double=0.4, delay_ms=300, disk_full_ms=300
     )
-    # The first seed only shortens the search.
-    pass_until(has_occurred, "order", options, first=132)
+    pass_until_cluster(has_occurred, "order", options)
 
 
 def test_a_spent_key_may_be_refused_while_appends_are_doubled() -> None:
@@ -72,7 +60,7 @@ def test_a_spent_key_may_be_refused_while_appends_are_doubled() -> None:
     options = Options(
         transactions=3, repeat=1.0, double=0.4, late=0.2, late_ms=4_000, retention_ms=1_000
     )
-    pass_until(has_occurred, "order", options)
+    pass_until_cluster(has_occurred, "order", options)
 
 
 def test_a_parked_step_may_be_resolved_while_appends_are_doubled() -> None:
@@ -82,7 +70,7 @@ def test_a_parked_step_may_be_resolved_while_appends_are_doubled() -> None:
     options = Options(
         transactions=4, transient=0.3, attempts_max=1, acts=4, resolve=1.0, double=0.4
     )
-    pass_until(has_occurred, "trip", options)
+    pass_until_cluster(has_occurred, "trip", options)
 
 
 def test_an_outcome_may_lack_the_result_of_a_parked_step() -> None:
@@ -95,7 +83,7 @@ def test_an_outcome_may_lack_the_result_of_a_parked_step() -> None:
         )
 
     options = Options(transactions=4, transient=0.3, attempts_max=1, kills=2)
-    pass_until(has_occurred, "trip", options)
+    pass_until_cluster(has_occurred, "trip", options)
 
 
 def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
@@ -110,7 +98,7 @@ def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
 
     options = Options(transactions=6, cancel=0.8, decline=0.2, slow_disk_ms=200, delay_ms=30)
     with patch.object(PromptService, "_replied", observed):
-        pass_until(lambda _: any(late_votes), "purchase", options)
+        pass_until_cluster(lambda _: any(late_votes), "purchase", options)
 
 
 def test_scripted_crashes_may_use_up_the_five_calls() -> None:

@@ -10,7 +10,7 @@ from raytx.actors.shop.examples import sample_order
 from raytx.storage.memory.tables import JournalEntry
 from raytx.testing import Options, given
 from raytx.testing.simulation.clusters.cluster import LOSS_SCOPES, SimulatedCluster
-from raytx.testing.simulation.schedule import at_rest
+from raytx.testing.simulation.schedule import Run, at_rest
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
 from raytx.testing.simulation.world import ViolationError
@@ -20,6 +20,7 @@ from seeded.catch import hunt, simulator
 from seeded.patching import Bug, Edit
 from simulation import generated
 from simulation.saga_shops import isolated as app
+from simulation.seed_search import find_bug
 
 BY_NAME = {bug.name: bug for bug in BUGS}
 LOSSES = Options(transactions=4, spread_ms=200, losses=0.15)
@@ -72,13 +73,11 @@ def test_lost_commits_are_redone(monkeypatch, scope) -> None:
 )
 def test_losses_on_the_simulated_disk_expose_mistakes_of_the_sqlite_engine(edits) -> None:
     on_disk = generated.simulator(on_disk=True)
-    runs = (
-        on_disk.run(seed, replace(LOSSES, losses=0.4, first_example=100 * seed))
-        for seed in range(60)
-    )
-    with Bug("", "", tuple(edits)).applied():
-        failed = next(run for run in runs if run.violation)
-    assert on_disk.run(failed.seed, failed.options).violation is None
+
+    def run(seed: int) -> Run:
+        return on_disk.run(seed, replace(LOSSES, losses=0.4, first_example=100 * seed))
+
+    find_bug(Bug("", "", tuple(edits)).applied(), run)
 
 
 def test_a_log_that_cannot_be_replayed_is_a_finding() -> None:

@@ -11,7 +11,7 @@ from raytx.actors.runtime.steps.locks import Entry, LockTable, net_of
 from raytx.actors.runtime.steps.work import Work
 from raytx.wire.messages import Command, Kind, LockTerms, LockWait, Reply, Status
 from simulation.engine.observers.needless_waits import NeedlessWait, WaitCheck
-from simulation.planted import is_found
+from simulation.planted import assert_found
 
 
 def _with_everybody(locks, entry, _needs):
@@ -34,7 +34,7 @@ def _without_a_wakeup(locks, entry, remove=LockTable.remove):
     ],
 )
 def test_a_planted_wait_is_found(owner, name, wrong, why) -> None:
-    assert is_found(patch.object(owner, name, wrong), why)
+    assert_found(patch.object(owner, name, wrong), why)
 
 
 def _holding_every_change(locks, hold):
@@ -44,7 +44,7 @@ def _holding_every_change(locks, hold):
 
 
 def test_a_hold_that_is_too_large_is_found() -> None:
-    assert is_found(patch.object(LockTable, "add_hold", _holding_every_change), "but a serial run")
+    assert_found(patch.object(LockTable, "add_hold", _holding_every_change), "but a serial run")
 
 
 def _ten(_key: str) -> bytes:

@@ -16,11 +16,11 @@ from simulation.databases.server import Contents, Server
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_last import simulator
 from simulation.planted import instead
+from simulation.seed_search import find_bug
 
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 ERRORS = {"database_errors": 0.1}
 CANCELS = ERRORS | {"cancel": 0.6}
-SEEDS_MAX = 1_500
 
 
 def run(seed, options):
@@ -117,7 +117,4 @@ BUGS = {
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name):
     bug, words, faults = BUGS[name]
-    with bug:
-        runs = (run(seed, SMALL | faults) for seed in range(SEEDS_MAX))
-        found = next(one for one in runs if one.violation and words in one.violation.text)
-    assert simulator().run(found.seed, found.options).violation is None
+    find_bug(bug, lambda seed: run(seed, SMALL | faults), words)

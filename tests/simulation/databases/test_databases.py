@@ -1,6 +1,5 @@
 """Each check on the services' own databases finds a planted bug, and passes without it."""
 
-from collections.abc import Iterator
 from unittest.mock import patch
 
 import pytest
@@ -24,17 +23,19 @@ from simulation.engine.processes.client import CheckedClient
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import simulator
 from simulation.planted import instead, sql_before_begun
+from simulation.seed_search import Schedules, find_bug, first_run, pass_until
 
-SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 LOG_RESTORED = {"restore_after_ms": 60_000}
 DATABASE_RESTORED = {"database_restores": 1}
 
 
-def runs(seeds=range(SEEDS_MAX), **options) -> Iterator[Run]:
-    for seed in seeds:
+def schedules(**options) -> Schedules:
+    def run(seed: int) -> Run:
         chosen = Options(first_example=FOCUSED.start + BLOCK * seed, **SMALL | options)
-        yield simulator().run(seed, chosen)
+        return simulator().run(seed, chosen)
+
+    return run
 
 
 def _always(*, commits: bool):
@@ -93,14 +94,12 @@ BUGS = {
 @pytest.mark.parametrize("words", BUGS)
 def test_a_planted_bug_is_found(words: str) -> None:
     bug, options = BUGS[words]
-    with bug:
-        run = next(one for one in runs(**options) if one.violation and words in one.violation.text)
-    assert simulator().run(run.seed, run.options).violation is None
+    find_bug(bug, schedules(**options), words)
 
 
 def test_a_transaction_ends_once_an_operator_has_resolved_its_lost_vote() -> None:
-    run = next(
-        one for one in runs(**DATABASE_RESTORED) if Situation.VOTE_LOST in one.reached.situations
+    run = first_run(
+        schedules(**DATABASE_RESTORED), lambda run: Situation.VOTE_LOST in run.reached.situations
     )
     assert run.violation is None
     assert Situation.RESOLVED in run.reached.situations
@@ -113,9 +112,8 @@ def test_every_purge_after_a_restore_spares_the_lost_period() -> None:
         purges.add((real.__self__._server.era, len(losses)))
 
     with instead(SimulatedDatabase, "_purge", purge):
-        next(
-            one for one in runs(**LOG_RESTORED, retention_ms=1_000) if any(era for era, _ in purges)
-        )
+        restores = schedules(**LOG_RESTORED, retention_ms=1_000)
+        first_run(restores, lambda _: any(era for era, _ in purges))
     assert purges - {(0, 0)} == {(1, 1)}
 
 
@@ -128,11 +126,9 @@ def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(mon
         "resubmit",
         lambda real, begun, **how: real.__self__.plan(10_000, lambda: real(begun, **how)),
     )
-    schedules = runs(**LOG_RESTORED, retention_ms=1_000, slow_disk_ms=1_500, spread_ms=400)
+    restores = schedules(**LOG_RESTORED, retention_ms=1_000, slow_disk_ms=1_500, spread_ms=400)
     with late:
-        with instead(LostPeriod, "proves", lambda real, *given: real(*given[:3])):
-            run = next(one for one in schedules if one.violation)
-        assert simulator().run(run.seed, run.options).violation is None
+        find_bug(instead(LostPeriod, "proves", lambda real, *given: real(*given[:3])), restores)
 
 
 def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order() -> None:
@@ -153,8 +149,5 @@ def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order
         act(client, *arguments, **finding)
 
     with patch.multiple(CheckedClient, _follow=followed, act=acted):
-        for run in runs(lookup=1.0, spread_ms=400, slow_disk_ms=400, **LOG_RESTORED):
-            assert run.violation is None
-            if any(acts):
-                return
-    pytest.fail("the operator never acted beside such a caller")
+        restores = schedules(lookup=1.0, spread_ms=400, slow_disk_ms=400, **LOG_RESTORED)
+        pass_until(restores, lambda _: any(acts))

@@ -18,6 +18,7 @@ from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_direct import simulator
 from simulation.hunt import run_case
 from simulation.planted import instead
+from simulation.seed_search import find_bug
 
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 ERRORS = {"database_errors": 0.1}
@@ -53,10 +54,7 @@ BUGS = {
 @pytest.mark.parametrize("words", BUGS)
 def test_a_planted_bug_is_found(words):
     bug, options = BUGS[words]
-    with bug:
-        runs = (run(seed, **options) for seed in range(300))
-        found = next(one for one in runs if one.violation and words in one.violation.text)
-    assert simulator().run(found.seed, found.options).violation is None
+    find_bug(bug, lambda seed: run(seed, **options), words)
 
 
 def test_a_redrive_takes_over_its_lost_step_although_a_later_redrive_was_lost_too():

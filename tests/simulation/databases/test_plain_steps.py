@@ -9,10 +9,10 @@ from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.testing import Options
 from simulation.generated import BLOCK
 from simulation.generated_plain import simulator
+from simulation.seed_search import find_bug
 
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 FAULTS = {"signal": 1.0, "database_errors": 0.2}
-SEEDS_MAX = 200
 # Each bug has the words of its finding.
 BUGS = {
     "follows a commit too early": (
@@ -28,13 +28,11 @@ BUGS = {
 }
 
 
+def run(seed):
+    return simulator().run(seed, Options(first_example=BLOCK * seed, **SMALL, **FAULTS))
+
+
 @pytest.mark.parametrize("name", BUGS)
 def test_a_planted_bug_is_found(name):
     bug, words = BUGS[name]
-    with bug:
-        seeds = range(SEEDS_MAX)
-        runs = (
-            simulator().run(n, Options(first_example=BLOCK * n, **SMALL, **FAULTS)) for n in seeds
-        )
-        found = next(one for one in runs if one.violation and words in one.violation.text)
-    assert simulator().run(found.seed, found.options).violation is None
+    find_bug(bug, run, words)

@@ -1,6 +1,7 @@
 """The simulator finds a violation without any one of the rules for web services."""
 
 from itertools import islice
+from unittest.mock import patch
 
 import pytest
 
@@ -8,6 +9,7 @@ from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.databases.web.session import EarlyVote
 from raytx.testing import Options
+from raytx.testing.simulation.schedule import Run
 from simulation import generated_open
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
@@ -17,6 +19,7 @@ from simulation.engine.observers.situations import Situation
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_web import simulator
 from simulation.planted import instead, sql_before_begun
+from simulation.seed_search import Schedules, find_bug
 
 SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
@@ -49,18 +52,18 @@ BUGS = {
 }
 
 
-def runs(simulator=simulator, **options):
-    for seed in range(SEEDS_MAX):
+def schedules(simulator=simulator, **options) -> Schedules:
+    def run(seed: int) -> Run:
         chosen = Options(first_example=FOCUSED.start + BLOCK * seed, **SMALL | options)
-        yield simulator().run(seed, chosen)
+        return simulator().run(seed, chosen)
+
+    return run
 
 
 @pytest.mark.parametrize("rule", BUGS)
 def test_a_planted_bug_is_found(rule: str) -> None:
     bug, options, words = BUGS[rule]
-    with bug:
-        run = next(one for one in runs(**options) if one.violation and words in one.violation.text)
-    assert simulator().run(run.seed, run.options).violation is None
+    find_bug(bug, schedules(**options), words)
 
 
 @pytest.mark.parametrize("workers", [0, 2])
@@ -70,13 +73,12 @@ def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers:
         assert run.violation is None, (run.seed, run.violation)
         return Situation.READER_RESUMED in run.reached.situations
 
-    found = filter(has_resumed, runs(simulator, **CROWDED | FAULTY, workers=workers))
+    runs = map(schedules(simulator, **CROWDED | FAULTY, workers=workers), range(SEEDS_MAX))
+    found = filter(has_resumed, runs)
     assert len(list(islice(found, 2))) == 2
 
 
-def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it(monkeypatch) -> None:
-    monkeypatch.setattr(SimulatedOpenDatabase, "_do", SimulatedDatabase._do)
-    crowds = runs(generated_open.simulator, transactions=8, spread_ms=0)
-    run = next(one for one in crowds if one.violation and "left to a timeout" in one.violation.text)
-    monkeypatch.undo()
-    assert generated_open.simulator().run(run.seed, run.options).violation is None
+def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it() -> None:
+    bug = patch.object(SimulatedOpenDatabase, "_do", SimulatedDatabase._do)
+    crowds = schedules(generated_open.simulator, transactions=8, spread_ms=0)
+    find_bug(bug, crowds, "left to a timeout")

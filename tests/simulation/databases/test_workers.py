@@ -22,6 +22,7 @@ from simulation.databases.server import Savepoint
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import Tables, app, simulator
 from simulation.programs import Op, Program
+from simulation.seed_search import find_bug
 
 _PROGRAM, _ = codec_of(Program).encode(Program(ops=[Op("update", "r0")]))
 UPDATE = jobs.Run(
@@ -211,10 +212,8 @@ BUGS = {
 def test_a_planted_bug_is_found(words):
     bug, options = BUGS[words]
     options = options | {"workers": 2, "transactions": 4, "phase_ms": 500, "ticks": False}
-    runs = (
-        simulator().run(seed, Options(first_example=FOCUSED.start + BLOCK * seed, **options))
-        for seed in range(300)
-    )
-    with bug:
-        run = next(run for run in runs if run.violation and words in run.violation.text)
-    assert simulator().run(run.seed, run.options).violation is None
+
+    def run(seed):
+        return simulator().run(seed, Options(first_example=FOCUSED.start + BLOCK * seed, **options))
+
+    find_bug(bug, run, words)

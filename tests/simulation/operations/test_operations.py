@@ -21,8 +21,8 @@ from raytx.testing import Options, Simulator, Workload
 from simulation.engine.processes.log import CheckedLog
 from simulation.generated import DAY_MS, Input
 from simulation.programs import Carrier, Machine, Op, Program, Receipt
+from simulation.seed_search import find_bug
 
-SEEDS_MAX = 300
 RELOAD = {"handover": True, "transactions": 4, "spread_ms": 200, "phase_ms": 200}
 CHANGE = RELOAD | {"bad_release": "changed", "transactions": 1, "spread_ms": 0, "delay_ms": 30}
 MIGRATION = RELOAD | {"migrations": 1, "bad_migration": "entries"}
@@ -70,10 +70,7 @@ class Migrating(Workload):
 
 def assert_found(bug, flow: str, options: dict, sign: str) -> None:
     simulator = Simulator(Migrating(_app(0), flow))
-    with bug:
-        runs = (simulator.run(seed, Options(**options)) for seed in range(SEEDS_MAX))
-        run = next(run for run in runs if run.violation and sign in run.violation.text)
-    assert simulator.run(run.seed, run.options).violation is None
+    find_bug(bug, lambda seed: simulator.run(seed, Options(**options)), sign)
 
 
 original_try = MigrationTrials._try

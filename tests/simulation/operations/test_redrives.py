@@ -14,6 +14,7 @@ from simulation import generated, purchases
 from simulation.engine.checks.findings import wrong_attempts
 from simulation.generated import DAY_MS
 from simulation.planted import BEGUN_WRITES
+from simulation.seed_search import find_bug, fixed_draws
 from stored_data import pharmacy
 
 ANN = {"patient": "ann"}
@@ -127,11 +128,9 @@ BUGS = {
 def test_generated_schedules_find_a_planted_bug(bug: str, monkeypatch) -> None:
     monkeypatch.setattr("raytx.orchestrator.transaction_log.append.SEEN", {}, raising=False)
     options = Options(transactions=4, decline=0.3, redrive=1.0, delay_ms=30, ticks=False)
-    with BUGS[bug].applied():
-        runs = (generated.simulator().run(seed, options) for seed in range(200))
-        # A key that moves twice may also revive a cancelled attempt, which another check reports.
-        sign = "a cancel was confirmed" if "cancel" in bug else "attempts"
-        assert any(run.violation and sign in run.violation.text for run in runs)
+    # A key that moves twice may also revive a cancelled attempt, which another check reports.
+    sign = "a cancel was confirmed" if "cancel" in bug else "attempts"
+    find_bug(BUGS[bug].applied(), lambda seed: generated.simulator().run(seed, options), sign)
 
 
 def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost() -> None:
@@ -153,15 +152,19 @@ def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost()
     assert [ended.outcome(key) for key in keys] == ["COMMITTED"] * 3
 
 
-# The first seed only shortens the search.
-@pytest.mark.parametrize(("begun", "first_seed"), [("shared", 0), ("apart", 102)])
-def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted(begun, first_seed) -> None:
-    # Only payouts, whose first stage is a charge.
-    orders = {"transactions": 3, "mix": 1.0, "first_example": 17, "decline": 0.7}
-    where = "raytx.orchestrator.transaction_log.append:AppendGroup._redrive"
+@pytest.mark.parametrize("begun", BEGUN_WRITES)
+def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted(begun) -> None:
+    gives_up = 16
+    orders = {"transactions": 2, "mix": 1.0, "first_example": gives_up, "decline": 0.5}
     options = Options(**orders, redrive=1.0, restore_after_ms=2 * DAY_MS)
-    with BEGUN_WRITES[begun](), Edit(where, "self._loss.is_in_doubt(old.begun)", "False").applied():
-        seeds = range(first_seed, first_seed + 1_000)
-        runs = (purchases.simulator().run(seed, options) for seed in seeds)
-        found = next(run.violation for run in runs if run.violation)
-    assert "after a restore" in found[1]
+    where = "raytx.orchestrator.transaction_log.append:AppendGroup._redrive"
+    bug = Edit(where, "self._loss.is_in_doubt(old.begun)", "False").applied()
+    # All orders are payouts, whose first stage is a charge. The backup precedes their redrives.
+    draws = fixed_draws(
+        lowest=["backup", "racer", "included"],
+        highest=["saga", "backup after", "redriven after", "disaster"],
+    )
+    payouts = purchases.simulator_without_database()
+    with BEGUN_WRITES[begun](), draws:
+        run = find_bug(bug, lambda seed: payouts.run(seed, options))
+    assert "after a restore" in run.violation.text

@@ -16,6 +16,7 @@ from raytx.testing import Options, given
 from simulation import generated
 from simulation.engine.observers.call_rates import CallRates, ServedCalls
 from simulation.generated import Input
+from simulation.seed_search import find_bug
 
 
 class Acquirer(Service):
@@ -156,13 +157,12 @@ def _forget_longer_pause(self, pause_ms: int) -> None:
 def test_generated_schedules_find_an_unfair_service(owner, name, wrong, options, text) -> None:
     simulator = generated.simulator()
     load = {"transactions": 4, "spread_ms": 1_000, "ticks": False}
-    with patch.object(owner, name, wrong):
-        runs = (
-            simulator.run(seed, Options(first_example=first, **load, **options))
-            for seed, first in enumerate(generated.CALLING[:: generated.BLOCK][:100])
-        )
-        failed = next(run for run in runs if run.violation and text in run.violation.text)
-    assert simulator.run(failed.seed, failed.options).violation is None
+    blocks = generated.CALLING[:: generated.BLOCK]
+
+    def run(seed):
+        return simulator.run(seed, Options(first_example=blocks[seed], **load, **options))
+
+    find_bug(patch.object(owner, name, wrong), run, text)
 
 
 def test_the_checker_finds_starved_work_without_a_caller() -> None:

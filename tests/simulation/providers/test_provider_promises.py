@@ -13,9 +13,9 @@ from raytx.orchestrator.core.recovery import lost_flows
 from raytx.shared_policy import call_budget
 from raytx.testing import Options
 from simulation import invoices, popular_rows, purchases
-from simulation.planted import begun_apart
+from simulation.planted import BEGUN_WRITES
+from simulation.seed_search import find_bug, fixed_draws
 
-SEEDS_MAX = 400
 _for_sql = commands._for_sql
 _NEVER_ALONE = patch.object(
     commands, "_for_sql", lambda *given: changed(_for_sql(*given), lost_calls=0)
@@ -28,29 +28,43 @@ def never_replace(call, step):
     return StopReplacing(RuleName.TOO_MANY_CALLS, call.code, message, blamed=step)
 
 
-# Each bug's first seed only shortens the search.
 BUGS = {
-    "keep changing while it calls": (popular_rows, _NEVER_ALONE, 16),
-    "not at rest": (invoices, patch.object(calls, "on_stale_saga_step", never_replace), 0),
-    "booked with another request": (purchases, _ALWAYS_CERTAIN, 10),
+    "keep changing while it calls": (popular_rows, _NEVER_ALONE),
+    "not at rest": (invoices, patch.object(calls, "on_stale_saga_step", never_replace)),
 }
 
 
 @pytest.mark.parametrize("sign", BUGS)
 def test_a_missing_rule_is_found(sign) -> None:
-    check_that_search_finds(sign, *BUGS[sign])
+    workload, bug = BUGS[sign]
+    find_bug(bug, workload.simulator().run, sign)
 
 
-def test_a_missing_rule_is_found_in_a_backup_that_has_only_begun() -> None:
-    with begun_apart():
-        check_that_search_finds("booked with another request", purchases, _ALWAYS_CERTAIN, 507)
+@pytest.mark.parametrize("begun", BEGUN_WRITES)
+def test_a_request_that_changes_in_a_restore_is_found(begun) -> None:
+    waits_and_prices = 129
+    options = Options(
+        first_example=waits_and_prices,
+        signal=1.0,
+        phase_ms=500,
+        delay_ms=10,
+        restore_after_ms=60_000,
+    )
+    draws = fixed_draws(
+        lowest=["backup", "backup after", "reaction"], highest=["disaster", "cancels"]
+    )
+    orders = purchases.simulator_without_database()
+    with BEGUN_WRITES[begun](), draws:
+        find_bug(
+            _ALWAYS_CERTAIN, lambda seed: orders.run(seed, options), "booked with another request"
+        )
 
 
 def test_a_missing_count_of_serialization_failures_is_found() -> None:
     """Losers that stand in a line lose too rarely to need that count, so there is no line here."""
     uncounted = patch.object(call_budget, "_stale_at", lambda _: "")
     with patch.object(RerunLines, "admit", lambda *_: False):
-        check_that_search_finds("serialization failures alone", popular_rows, uncounted, 44)
+        find_bug(uncounted, popular_rows.simulator().run, "serialization failures alone")
 
 
 def test_a_long_pause_for_retries_that_replace_nothing_is_found() -> None:
@@ -61,16 +75,6 @@ def test_a_long_pause_for_retries_that_replace_nothing_is_found() -> None:
     cluster = {"reshard": True, "handover": True, "followers": 2, "overtime_ms": 60_000}
     options = Options(transactions=3, phase_ms=1_500, **outage, **messages, **work, **cluster)
     simulator = invoices.simulator()
-    with patch.object(parking, "_since_replacement_ms", lambda *_: 0):
-        runs = (simulator.run(seed, options) for seed in range(SEEDS_MAX))
-        run = next(run for run in runs if run.violation)
+    bug = patch.object(parking, "_since_replacement_ms", lambda *_: 0)
+    run = find_bug(bug, lambda seed: simulator.run(seed, options))
     assert "a simulated transient failure" in run.violation.text
-    assert simulator.run(run.seed, options).violation is None
-
-
-def check_that_search_finds(sign, workload, bug, first_seed) -> None:
-    simulator = workload.simulator()
-    with bug:
-        runs = (simulator.vary(seed, "") for seed in range(first_seed, first_seed + SEEDS_MAX))
-        run = next(run for run in runs if run.violation and sign in run.violation.text)
-    assert simulator.vary(run.seed, "").violation is None

@@ -17,17 +17,14 @@ from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from simulation.checkout import app
+from simulation.seed_search import find_bug
 
 SEEDS = 30
 
 
-def explored(seeds: int = SEEDS):
-    simulator = Simulator(Workload(app, "buy"))
-    return simulator, explore(simulator, range(seeds))
-
-
 def test_no_hold_remains_at_a_provider() -> None:
-    simulator, found = explored()
+    simulator = Simulator(Workload(app, "buy"))
+    found = explore(simulator, range(SEEDS))
     if found.violation is not None:
         run = simulator.shrink(found.violation)
         pytest.fail(f"seed {run.seed}: {run.options}\n{tell(run.trace)}\n{run.violation}")
@@ -61,10 +58,8 @@ def _without_call(self, work, row, this_round):
     ],
 )
 def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wrong: object) -> None:
-    with patch.object(owner, name, wrong):
-        _, found = explored(500)
-    assert found.violation is not None
-    letter, text = found.violation.violation
+    simulator = Simulator(Workload(app, "buy"))
+    letter, text = find_bug(patch.object(owner, name, wrong), simulator.run).violation
     assert letter == Guarantee.NO_ORPHAN
     assert text.startswith(("the provider of cards has", "cards sent its last void"))
 

@@ -11,8 +11,8 @@ from raytx.shared_policy import call_budget
 from raytx.testing import Options
 from simulation import generated, generated_sql
 from simulation.generated import BLOCK, FOCUSED, RERUNS
+from simulation.seed_search import find_bug
 
-SEEDS_MAX = 300
 OUTAGE = {"call_outage_ms": 7_000, "random_limits": 0.9, "transactions": 5}
 BLOCKS = [first for first in FOCUSED[::BLOCK][:5_000] if generated._subjects(first) is RERUNS]
 
@@ -56,10 +56,11 @@ def reusing_refusals():
 )
 def test_a_planted_bug_is_found(bug, workload, options, words) -> None:
     simulator = workload.simulator()
-    runs = (
-        simulator.run(seed, Options(first_example=first, ticks=False, phase_ms=500, **options))
-        for seed, first in enumerate(BLOCKS[:SEEDS_MAX])
-    )
-    with bug:
-        run = next(run for run in runs if run.violation and words in run.violation.text)
-    assert simulator.run(run.seed, run.options).violation is None
+
+    def run(seed):
+        first = BLOCKS[seed % len(BLOCKS)]
+        return simulator.run(
+            seed, Options(first_example=first, ticks=False, phase_ms=500, **options)
+        )
+
+    find_bug(bug, run, words)

@@ -18,20 +18,15 @@ from simulation.engine.observers.situations import Situation
 from simulation.generated import Input, simulator
 from simulation.hunt import report
 from simulation.programs import Machine, Op, Program
+from simulation.seed_search import Schedules, find_bug, first_run
 from simulation.witnesses import witnesses
 
 CROWD = {"transactions": 8, "mix": 0.5, "delay_ms": 30, "ticks": False}
-# Any change of timing reshuffles the schedules, so a search needs room for many failures. The
-# rarest planted bug shows in about one schedule of 40.
-SEEDS_MAX = 1_000
 
 
-def first_failure(*, on_disk: bool = False, **options) -> schedule.Run:
-    runs = (
-        simulator(on_disk=on_disk).run(seed, Options(first_example=100 * seed, **CROWD | options))
-        for seed in range(SEEDS_MAX)
-    )
-    return next(run for run in runs if run.violation)
+def crowds(*, on_disk: bool = False, **options) -> Schedules:
+    healthy = simulator(on_disk=on_disk)
+    return lambda seed: healthy.run(seed, Options(first_example=100 * seed, **CROWD | options))
 
 
 async def _keep_lock_rows(*_) -> None: ...
@@ -53,21 +48,19 @@ async def _keep_lock_rows(*_) -> None: ...
     ],
 )
 def test_a_planted_bug_is_found(owner: type, name: str, wrong: object, options: dict) -> None:
-    with patch.object(owner, name, wrong):
-        run = first_failure(**options)
-    assert simulator().run(run.seed, run.options).violation is None
+    find_bug(patch.object(owner, name, wrong), crowds(**options))
 
 
 def test_an_erasure_that_misses_the_ledgers_is_found() -> None:
-    with patch.object(erasure, "erase_ledger_rows", lambda *_: ""):
-        run = first_failure(on_disk=True, transactions=3, erasures=2)
+    bug = patch.object(erasure, "erase_ledger_rows", lambda *_: "")
+    run = find_bug(bug, crowds(on_disk=True, transactions=3, erasures=2))
     assert "after its erasure" in run.violation.text
-    assert simulator(on_disk=True).run(run.seed, run.options).violation is None
 
 
 def test_a_failing_schedule_is_shrunk_and_printed_with_its_command() -> None:
+    schedules = crowds(transactions=16, double=0.1)
     with patch.object(LockTable, "conflicts", lambda *_: {}):
-        run = first_failure(transactions=16, double=0.1)
+        run = first_run(schedules, lambda run: run.violation)
         text = report(run)
     assert len(run.transactions) == 16
     assert bool(run.fired) is True
