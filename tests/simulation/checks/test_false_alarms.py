@@ -4,13 +4,16 @@ Each test searches for its situation, so a change of timing cannot leave it test
 """
 
 from collections.abc import Callable
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from raytx.testing import Options
+from raytx.testing.outside import Outside
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.wire.messages import Kind, OutcomeStatus, Status
-from raytx.wire.records import TransactionState
+from raytx.testing.simulation.processes.process import SimulatedProcess
+from raytx.testing.simulation.processes.service import SimulatedService
+from raytx.wire.messages import Command, CommandBundle, Kind, OutcomeStatus, Status
+from raytx.wire.records import TransactionState, encode
 from seeded.catch import simulator
 from simulation.engine.processes.service_timing import PromptService
 from simulation.seed_search import pass_until
@@ -99,6 +102,16 @@ def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
     options = Options(transactions=6, cancel=0.8, decline=0.2, slow_disk_ms=200, delay_ms=30)
     with patch.object(PromptService, "_replied", observed):
         pass_until_cluster(lambda _: any(late_votes), "purchase", options)
+
+
+async def test_a_resolution_may_reach_its_service_only_in_the_answer_to_an_inquiry() -> None:
+    rollback = Command("t", "debit", Kind.ROLLBACK, attempt=1, epoch=1, operation="", resolved=True)
+    answer = encode(CommandBundle(schema=1, sender="", incarnation="", commands=[rollback]))
+    service = object.__new__(SimulatedService)
+    vars(service).update(role="credits", cluster=Mock(outside=Outside()))
+    with patch.object(SimulatedProcess, "call", return_value=answer):
+        await service.call("shard-0", "inquire", b"")
+    assert service.cluster.outside.steps_done_by_hand == {("t", "debit")}
 
 
 def test_scripted_crashes_may_use_up_the_five_calls() -> None:
