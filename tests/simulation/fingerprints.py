@@ -28,7 +28,7 @@ from unittest.mock import patch
 
 import pytest
 import typer
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -185,6 +185,8 @@ def _stable(effects: Effects) -> dict[str, Any]:
         "urgent": sorted(effects.urgent),
         "fenced": sorted(effects.fenced),
         "log_events": [event._replace(traceback="") for event in effects.log_events],
+        # The steps refer to live objects, whose text has their addresses.
+        "endings": [replace(ending, steps=[*ending.steps]) for ending in effects.endings],
     }
     return {name: value for name, value in fields.items() if value}
 

@@ -16,7 +16,7 @@ from unit.actors.runtime.databases.core_rig import OLD, DatabaseCoreRig
 from unit.orchestrator.core.coordinator_bench import CoreBench
 
 ROOT = Path(__file__).resolve().parents[3]
-SEED = 4
+SEED = 18
 SAMPLE = """
 from unit.orchestrator.core.coordinator_bench import CoreBench
 
@@ -49,6 +49,13 @@ def test_another_process_records_the_same_digest(tmp_path):
     assert there.read_text() == here.read_text()
     here.write_text(f"{fingerprint_of(SEED + 1)} seed {SEED}\n")
     assert run("tests.simulation.fingerprints", "compare", here, there).returncode == 1
+
+
+def test_recording_does_not_change_a_schedule():
+    with Fingerprint().recording():
+        recorded = run_case(SEED)
+    assert recorded.violation is None
+    assert recorded.digest == run_case(SEED).digest
 
 
 def test_a_change_that_the_trace_does_not_show_alters_the_digest():
