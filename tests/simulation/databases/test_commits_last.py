@@ -16,11 +16,10 @@ from simulation.databases.server import Contents, Server
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_last import simulator
 from simulation.planted import instead
-from simulation.seed_search import find_bug
+from simulation.seed_search import find_bug, fixed_draws
 
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 ERRORS = {"database_errors": 0.1}
-CANCELS = ERRORS | {"cancel": 0.6}
 
 
 def run(seed, options):
@@ -71,21 +70,6 @@ BUGS = {
         "has no vote",
         {},
     ),
-    "aborts before the answer": (
-        instead(Decisions, "propose_abort", _impatiently),
-        "what another database has committed",
-        CANCELS,
-    ),
-    "takes a failed commit for a rollback": (
-        instead(LastCommits, "on_failure", _as_a_rollback),
-        "although the log has decided",
-        CANCELS,
-    ),
-    "stores no tombstone": (
-        instead(Contents, "store", _unless_tombstone),
-        "although the log has decided",
-        CANCELS,
-    ),
     "never raises a tombstone": (
         patch.object(lanes, "after_fence", _only_once),
         "the database of north",
@@ -112,6 +96,34 @@ BUGS = {
         ERRORS,
     ),
 }
+
+
+# These bugs show if a cancel arrives while the COMMIT has the given fault.
+RACES = {
+    "aborts before the answer": (
+        instead(Decisions, "propose_abort", _impatiently),
+        "what another database has committed",
+        "slow result",
+    ),
+    "takes a failed commit for a rollback": (
+        instead(LastCommits, "on_failure", _as_a_rollback),
+        "although the log has decided",
+        "late",
+    ),
+    "stores no tombstone": (
+        instead(Contents, "store", _unless_tombstone),
+        "although the log has decided",
+        "late",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", RACES)
+def test_a_planted_race_with_a_cancel_is_found(name, monkeypatch):
+    bug, words, fault = RACES[name]
+    monkeypatch.setattr(lanes, "_FAULTS", [fault])
+    with fixed_draws(highest=["cancelled", "how database Seal"]):
+        find_bug(bug, lambda seed: run(seed, SMALL | ERRORS | {"cancel": 1.0}), words)
 
 
 @pytest.mark.parametrize("name", BUGS)

@@ -155,10 +155,25 @@ def test_a_repeat_that_reaches_its_provider_unchecked_is_found(bug) -> None:
         find_bug(bug, lambda seed: simulator().run(seed, TWO_BOOKINGS), "unchecked")
 
 
-@pytest.mark.parametrize("situation", [Situation.REPEAT_PARKED, Situation.REPEAT_REFUSED])
-def test_a_lost_order_is_parked_before_the_close_and_refused_after_it(situation) -> None:
-    with fixed_draws(lowest=["backup", "closes the loss"], highest=["last vote"]):
-        pass_until(repeats.simulator().run, lambda run: run.reached.situations[situation])
+def test_a_lost_order_is_parked_before_the_close() -> None:
+    with loses_second_order():
+        pass_until(
+            repeats.simulator().run, lambda run: run.reached.situations[Situation.REPEAT_PARKED]
+        )
+
+
+def test_a_lost_order_is_refused_after_the_close() -> None:
+    """The loss can be closed only if the provider has not captured that order's payment."""
+    options = replace(TWO_BOOKINGS, first_example=0)
+    draws = fixed_draws(
+        lowest=["backup", "backup after", "closes the loss", "lists after"],
+        highest=["repeated after"],
+    )
+    with draws:
+        pass_until(
+            lambda seed: simulator_without_database().run(seed, options),
+            lambda run: run.reached.situations[Situation.REPEAT_REFUSED],
+        )
 
 
 def test_a_receipt_that_is_named_after_its_input_is_found() -> None:
