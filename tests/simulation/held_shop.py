@@ -6,6 +6,7 @@ A call or a sleep turns the locks of earlier writes into holds.
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from functools import cache
 from itertools import count
 from typing import Literal, override
 from unittest.mock import patch
@@ -28,6 +29,7 @@ from raytx import (
     Tx,
 )
 from raytx.testing import Simulator, Workload
+from raytx.testing.simulation.stores.storage import InitialState
 from raytx.wire.ids import partition_of_key
 from raytx.wire.records import Parked
 from simulation.club_cluster import Driven
@@ -236,10 +238,14 @@ class HeldShop(Driven):
         return [record.code for record in records if isinstance(record, Parked) and record.code]
 
 
+@cache
+def _books() -> InitialState:
+    return Simulator(Workload(app, "start"), empty=with_empty_databases(app)).books
+
+
 @contextmanager
 def held_shop(shards: int) -> Iterator[HeldShop]:
-    books = Simulator(Workload(app, "start"), empty=with_empty_databases(app)).books
-    cluster = HeldShop(books, [], [], {}, shards)
+    cluster = HeldShop(_books(), [], [], {}, shards)
     with closing(cluster.stores), patch.object(Callee, "is_slow", new=True):
         cluster.boot()
         yield cluster
