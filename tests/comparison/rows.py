@@ -21,6 +21,9 @@ ROWS = {name: [name] for name in WORKLOADS} | {
 _COSTLY = {
     "opposed, started",
     "long backlog, other order overtakes",
+    "opposed, 2 shards, 2 services",
+    "subflow: outage, woken",
+    "20 mixes",
     "200 mixes",
     *MOVED_TO_SUBFLOWS,
     *PAYMENT_OUTAGES.keys() - {"10 s outage: subflow"},
