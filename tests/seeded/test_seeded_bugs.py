@@ -7,6 +7,7 @@ import pytest
 from raytx.actors.runtime.steps.ledger import Action, RowState, decide
 from raytx.testing import Options
 from raytx.wire.messages import Command, Kind
+from samples import sample
 from seeded.bugs import BUGS
 from seeded.catch import SCHEDULES, blackout, hunt, hunt_again, known_schedules, simulator
 from seeded.patching import Bug, Cell, Edit
@@ -99,5 +100,5 @@ def test_a_seeded_ledger_table_entry_that_changes_nothing_is_an_error() -> None:
 
 
 def test_the_bug_hunt_finds_nothing_in_the_unchanged_product() -> None:
-    assert hunt(Bug("none", "", ()), range(20)).by == ""
+    assert hunt(Bug("none", "", ()), range(sample(5, long=20))).by == ""
     blackout().expect("COMMITTED")

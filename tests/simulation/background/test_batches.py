@@ -15,6 +15,7 @@ from raytx.orchestrator.shard import batch_steps
 from raytx.testing import Simulator, Workload, given
 from raytx.wire.identities import child_identity, child_mark
 from raytx.wire.sends import StartStep
+from samples import sample
 from simulation.clean_runs import run_clean
 
 SECOND = timedelta(seconds=1)
@@ -224,7 +225,7 @@ def test_positions_are_stored_as_runs() -> None:
 
 
 def test_random_faults_break_no_guarantee() -> None:
-    run_clean(Simulator(Workload(APP, "run")), range(10))
+    run_clean(Simulator(Workload(APP, "run")), sample(2, long=10))
 
 
 def test_the_simulator_finds_wrong_counts(monkeypatch) -> None:

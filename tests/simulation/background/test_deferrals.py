@@ -10,6 +10,7 @@ from raytx.testing.simulation.world import ViolationError
 from raytx.wire.records import TransactionState
 from simulation.club import Entry, ledger, seats
 from simulation.club_cluster import Driven, driven, in_ms
+from simulation.short_forms import combinations
 
 COUNT = 60
 OPEN_MAX = 16
@@ -81,9 +82,9 @@ def in_memory(cluster: Driven) -> int:
     return cluster.roles["shard-0"].actor._core.open_count
 
 
-@pytest.mark.parametrize("kind", APPS)
-@pytest.mark.parametrize(("mode", "on_disk"), [("raises", True), ("not yet", False)])
-def test_a_backlog_outlasts_crashes_and_the_retention_period(kind, mode, on_disk) -> None:
+@pytest.mark.parametrize(("kind", "mode"), combinations([*APPS], ["not yet", "raises"]))
+def test_a_backlog_outlasts_crashes_and_the_retention_period(kind, mode) -> None:
+    on_disk = mode == "raises"
     consumer["mode"] = mode
     options = {"open_max": OPEN_MAX, "shards": 1, "retention_ms": in_ms(timedelta(seconds=10))}
     with driven(APPS[kind], on_disk=on_disk, **options) as cluster:

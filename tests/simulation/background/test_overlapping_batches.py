@@ -10,6 +10,7 @@ from raytx.admin.health import observation, order_rules
 from raytx.admin.health.schedules import schedule_reports
 from simulation.club_cluster import driven, in_ms, status_of
 from simulation.scheduled_apps import HOUR, NOON
+from simulation.short_forms import combinations
 
 WAITER = other("waiter", waits=True)
 # The first run stays open until "waiter" has ended.
@@ -56,9 +57,9 @@ def status_line(cluster) -> str:
     return report.describe()
 
 
-@pytest.mark.parametrize("shape", OPEN)
-@pytest.mark.parametrize(("overlap", "at_the_end"), [("skip", [1, 4]), ("queue", [1, 2, 3, 4])])
-def test_the_next_run_gives_way_to_a_batch_across_crashes(shape, overlap, at_the_end) -> None:
+@pytest.mark.parametrize(("shape", "overlap"), combinations([*OPEN], ["skip", "queue"]))
+def test_the_next_run_gives_way_to_a_batch_across_crashes(shape, overlap) -> None:
+    at_the_end = {"skip": [1, 4], "queue": [1, 2, 3, 4]}[overlap]
     with every_minute(OPEN[shape], overlap) as cluster:
         for role in ("log", "shard-0"):
             cluster.run_for(70_000)

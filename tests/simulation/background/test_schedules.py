@@ -13,6 +13,7 @@ from raytx.testing.simulation.horizon import schedule_states
 from raytx.wire.messages import ActKind, Tick
 from raytx.wire.records import Act, Begun
 from raytx.wire.statuses import RunningSchedule
+from samples import sample
 from simulation.club import Entry, booking
 from simulation.club_cluster import Driven, driven, in_ms
 from simulation.engine.checks.starts import missing_ticks
@@ -39,11 +40,12 @@ def confirm_clock(cluster: Driven) -> None:
     move(cluster, confirmed_ms=cluster.wall_ms, act=act, rewinds=True)
 
 
-def test_a_daily_schedule_runs_once_a_day_for_a_year_of_mishaps() -> None:
+def test_a_daily_schedule_runs_once_a_day_through_months_of_mishaps() -> None:
     # London skips 01:30 on 31 March, and has 01:30 twice on 27 October.
     app = app_of(schedule_of("30 1 * * *", zone="Europe/London"))
-    with driven(app, NOON, NOON + 365 * DAY, retention_ms=in_ms(2 * DAY)) as cluster:
-        for day in range(1, 366):
+    count = sample(220, long=365)
+    with driven(app, NOON, NOON + count * DAY, retention_ms=in_ms(2 * DAY)) as cluster:
+        for day in range(1, count + 1):
             if 100 <= day < 103:
                 continue
             midnight_ms = in_ms(NOON + day * DAY - 12 * HOUR)
@@ -62,8 +64,8 @@ def test_a_daily_schedule_runs_once_a_day_for_a_year_of_mishaps() -> None:
                 cluster.restart()
                 cluster.jump(5 * DAY)
         cluster.check()
-        days = [(date(2030, 1, 1) + day * DAY).isoformat() for day in range(1, 366)]
-        assert cluster.stores.read_state("ledger") == dict.fromkeys(days, 1) | {"total": 365}
+        days = [(date(2030, 1, 1) + day * DAY).isoformat() for day in range(1, count + 1)]
+        assert cluster.stores.read_state("ledger") == dict.fromkeys(days, 1) | {"total": count}
 
 
 def test_a_scenario_runs_schedules_only_for_a_stated_time() -> None:

@@ -4,16 +4,18 @@ import pytest
 
 from raytx import App, Flow, Tx
 from raytx.testing import Simulator, Workload, check_app, sweep
+from samples import sample
 from seeded.patching import Edit
 from simulation import club
 from simulation.clean_runs import run_clean
 from simulation.club import Entry, answer, seats
+from simulation.short_forms import sampled_faults
 from simulation.starting_apps import ADA, app_of
 
 
 def test_random_schedules_keep_every_guarantee() -> None:
-    run_clean(Simulator(Workload(club.app, "enrolment")), range(5))
-    run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(2))
+    run_clean(Simulator(Workload(club.app, "enrolment")), sample(2, long=5))
+    run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), sample(1, long=2))
 
 
 def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> None:
@@ -23,7 +25,8 @@ def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> N
 
     workload = Workload(app_of(run), "parent")
     books = Simulator(workload).books
-    assert sweep(workload, books, pairs_max=0).violation is None
+    with sampled_faults():
+        assert sweep(workload, books, pairs_max=0).violation is None
     # This bug makes a recovering shard believe that every start has taken effect.
     where = "raytx.orchestrator.core.state.transaction:Transaction._skip_done_steps"
     with Edit(where, "in stored.sent_steps", "in self.steps").applied():

@@ -15,6 +15,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
 from raytx.testing.simulation.world import ViolationError
 from raytx.wire.ids import PARTITIONS
+from samples import sample
 from seeded.bugs import BUGS
 from seeded.catch import hunt, simulator
 from seeded.patching import Bug, Edit
@@ -46,7 +47,7 @@ def test_each_kind_of_loss_exposes_a_missing_sync(monkeypatch, scope, name) -> N
 @pytest.mark.parametrize("scope", sorted(set(LOSS_SCOPES)))
 def test_lost_commits_are_redone(monkeypatch, scope) -> None:
     monkeypatch.setattr("raytx.testing.simulation.clusters.cluster.LOSS_SCOPES", [scope])
-    runs = (simulator("locking order").run(seed, LOSSES) for seed in SEEDS)
+    runs = (simulator("locking order").run(seed, LOSSES) for seed in sample(SEEDS[:4], long=SEEDS))
     assert [run.violation for run in runs if run.violation] == []
     assert hunt(BY_NAME["a service serves before it redoes its commits"], SEEDS, LOSSES).by
 

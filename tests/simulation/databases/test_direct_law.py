@@ -41,6 +41,7 @@ from simulation.box_office import (
 from simulation.databases.lanes import ConstraintError, SimulatedDatabase
 from simulation.databases.server import OpenTransaction, Savepoint
 from simulation.generated_sql import Tables
+from simulation.short_forms import combinations
 
 Request = tuple[str, str, int]
 
@@ -181,7 +182,10 @@ def parsed(text):
     return state, int(seconds.removesuffix(" s") or 0)
 
 
-@pytest.mark.parametrize(("cause", "kind"), [(cause, kind) for cause in CAUSES for kind in KINDS])
+DIFFERING = [(cause, kinds.split()[0]) for cause, kinds, _ in DIFFERENCES]
+
+
+@pytest.mark.parametrize(("cause", "kind"), sorted({*combinations([*CAUSES], KINDS), *DIFFERING}))
 def test_when_an_order_aborts(cause, kind):
     direct = ending(Direct, cause, kind)
     listed = {
@@ -237,8 +241,7 @@ def test_how_long_rows_stay_locked(order):
     assert (locked_s(Locking), locked_s(Direct)) == (table("locks")[order][0], "0 s")
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("holder", [ASLEEP, PARKED, RUNNING])
+@pytest.mark.parametrize(("kind", "holder"), combinations(KINDS, [ASLEEP, PARKED, RUNNING]))
 def test_when_a_fallback_is_offered(holder, kind):
     def run(bank):
         with office_with(bank()) as office:

@@ -10,6 +10,7 @@ from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.databases.web.session import EarlyVote
 from raytx.testing import Options
 from raytx.testing.simulation.schedule import Run
+from samples import sample
 from simulation import generated_open
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
@@ -75,7 +76,8 @@ def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers:
 
     runs = map(schedules(simulator, **CROWDED | FAULTY, workers=workers), range(SEEDS_MAX))
     found = filter(has_resumed, runs)
-    assert len(list(islice(found, 2))) == 2
+    count = sample(1, long=2)
+    assert len(list(islice(found, count))) == count
 
 
 def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it() -> None:

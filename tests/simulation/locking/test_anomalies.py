@@ -18,10 +18,11 @@ from pydantic import BaseModel
 from raytx import Abort, App, Flow, SerializableService, Service, State, Tx
 from raytx.actors.runtime.steps.locks import LockTable
 from raytx.testing import check_service, given
+from samples import sample
 
 SERVICES = ("north", "south")
 # The offsets range from simultaneous starts to starts a few steps apart.
-OFFSETS_MS = (0, 1, 2, 4, 7, 10, 14)
+OFFSETS_MS = sample((0, 2, 7), long=(0, 1, 2, 4, 7, 10, 14))
 
 
 class Access(BaseModel):

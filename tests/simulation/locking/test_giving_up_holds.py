@@ -21,19 +21,13 @@ from simulation.held_shop import (
     Callee,
     Counters,
     gate,
-    held_shop,
     sleep_ms,
     together,
     unless_held,
     unless_timed_out,
     write,
 )
-
-
-@pytest.fixture(params=[1, 2])
-def shop(request):
-    with held_shop(request.param) as cluster:
-        yield cluster
+from simulation.short_forms import combinations
 
 
 @pytest.fixture(params=["has waited", "is failing", "is parked"])
@@ -258,9 +252,14 @@ def test_status_lists_a_flow_that_stands_aside(shop):
     )
 
 
-@pytest.mark.parametrize("late_ms", [0, 150, 1_200])
-@pytest.mark.parametrize("fallback", [[], [ABORT], [write("c")], [write("c"), CHARGE]])
-@pytest.mark.parametrize("ring", [[write("a"), write("b")], [write("a"), write("B", at="right")]])
+@pytest.mark.parametrize(
+    ("late_ms", "fallback", "ring"),
+    combinations(
+        [0, 150, 1_200],
+        [[], [ABORT], [write("c")], [write("c"), CHARGE]],
+        [[write("a"), write("b")], [write("a"), write("B", at="right")]],
+    ),
+)
 def test_the_survivor_gets_the_freed_key_however_late_it_asks(shop, ring, fallback, late_ms):
     """The rivals are older than the survivor, and each would repeat the deadlock."""
     first, second = ring

@@ -9,6 +9,7 @@ import pytest
 from raytx.orchestrator.core.locks import holders
 from raytx.orchestrator.core.locks.holders import Holders
 from raytx.wire.messages import Holder
+from samples import sample
 from simulation import generated_sql
 from simulation.held_shop import (
     ABORT,
@@ -23,18 +24,13 @@ from simulation.held_shop import (
     Counters,
     add_to_quantity,
     gate,
-    held_shop,
     sleep_ms,
     together,
     unless_held,
     write,
 )
-
-
-@pytest.fixture(params=[1, 2])
-def shop(request):
-    with held_shop(request.param) as cluster:
-        yield cluster
+from simulation.seed_search import find_bug
+from simulation.short_forms import combinations
 
 
 @pytest.mark.parametrize("flow", ["follow", "start", "declared"])
@@ -160,19 +156,18 @@ def test_it_also_goes_on_waiting_if_the_holder_has_locked_the_key_again(shop, fa
 
 
 @pytest.mark.parametrize(
-    "holder",
-    [
-        [write("a"), sleep_ms(1), SLOW_CALL],
-        [write("a"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL],
-    ],
-)
-@pytest.mark.parametrize(
-    "fallback",
-    [
-        [DECLINED_CHARGE],
-        [write("b"), CHARGE, DECLINED_CHARGE],
-        [write("b"), together(CHARGE, DECLINED_CHARGE)],
-    ],
+    ("holder", "fallback"),
+    combinations(
+        [
+            [write("a"), sleep_ms(1), SLOW_CALL],
+            [write("a"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL],
+        ],
+        [
+            [DECLINED_CHARGE],
+            [write("b"), CHARGE, DECLINED_CHARGE],
+            [write("b"), together(CHARGE, DECLINED_CHARGE)],
+        ],
+    ),
 )
 def test_an_abort_stands_if_a_provider_has_refused_the_fallback(shop, holder, fallback):
     shop.order(holder, "start")
@@ -184,23 +179,22 @@ def test_an_abort_stands_if_a_provider_has_refused_the_fallback(shop, holder, fa
 
 
 @pytest.mark.parametrize(
-    "actions",
-    [
-        [together(write("a"), write("b", timeout_s=4))],
-        [together(write("b", timeout_s=4), write("a"))],
-        [together(write("a"), write("B", at="right", timeout_s=4))],
-        [together(write("B", at="right", timeout_s=4), write("a"))],
-        [together(write("a", timeout_s=9), write("B", at="right", timeout_s=4))],
-        [together(write("a"), write("B", at="right"), write("b", timeout_s=4))],
-        [write("z"), CHARGE, together(write("a"), write("B", at="right", timeout_s=4))],
-    ],
-)
-@pytest.mark.parametrize(
-    "holder",
-    [
-        [write("a"), write("b"), write("B", at="right"), sleep_ms(1), SLOW_CALL],
-        [write("a"), write("b"), write("B", at="right"), CHARGE, write("z2")],
-    ],
+    ("actions", "holder"),
+    combinations(
+        [
+            [together(write("a"), write("b", timeout_s=4))],
+            [together(write("b", timeout_s=4), write("a"))],
+            [together(write("a"), write("B", at="right", timeout_s=4))],
+            [together(write("B", at="right", timeout_s=4), write("a"))],
+            [together(write("a", timeout_s=9), write("B", at="right", timeout_s=4))],
+            [together(write("a"), write("B", at="right"), write("b", timeout_s=4))],
+            [write("z"), CHARGE, together(write("a"), write("B", at="right", timeout_s=4))],
+        ],
+        [
+            [write("a"), write("b"), write("B", at="right"), sleep_ms(1), SLOW_CALL],
+            [write("a"), write("b"), write("B", at="right"), CHARGE, write("z2")],
+        ],
+    ),
 )
 def test_each_held_step_of_a_gather_keeps_its_timeout(shop, holder, actions):
     with patch.object(Counters, "broken_key", "z2"):
@@ -251,20 +245,19 @@ def test_a_timeout_of_a_gather_does_not_run_for_a_step_that_has_its_key(shop):
 
 
 @pytest.mark.parametrize(
-    "holder",
-    [
-        [write("a"), write("c"), sleep_ms(1), SLOW_CALL],
-        [write("a"), write("c"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL],
-    ],
-)
-@pytest.mark.parametrize(
-    "actions",
-    [
-        [write("a", timeout_s=8)],
-        [together(write("a", timeout_s=8), write("b"))],
-        [unless_held(write("a", timeout_s=8), otherwise=[ABORT])],
-        [unless_held(write("a", timeout_s=8), otherwise=[write("b"), ABORT])],
-    ],
+    ("holder", "actions"),
+    combinations(
+        [
+            [write("a"), write("c"), sleep_ms(1), SLOW_CALL],
+            [write("a"), write("c"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL],
+        ],
+        [
+            [write("a", timeout_s=8)],
+            [together(write("a", timeout_s=8), write("b"))],
+            [unless_held(write("a", timeout_s=8), otherwise=[ABORT])],
+            [unless_held(write("a", timeout_s=8), otherwise=[write("b"), ABORT])],
+        ],
+    ),
 )
 def test_a_timeout_outlasts_the_offer_of_a_fallback(shop, holder, actions):
     shop.order(holder)
@@ -590,23 +583,22 @@ def test_all_holders_share_their_inquiries(shop):
 
 
 def test_a_crowd_of_transfers_commits_with_few_charges(shop):
-    pairs = [random.Random(number).sample("abcdefghij", 2) for number in range(100)]
+    count = sample(30, long=100)
+    pairs = [random.Random(number).sample("abcdefghij", 2) for number in range(count)]
     keys = [
         shop.order([write(first), CHARGE, write(second)], "start", then_ms=0)
         for first, second in pairs
     ]
     assert shop.finish() == Counter(key for pair in pairs for key in pair)
     charges = [len(shop.calls(key)) for key in keys]
-    assert sum(charges) < 200
+    assert count < sum(charges) < 2 * count
     assert max(charges) <= 5
 
 
-def test_a_waiter_gives_up_the_connection_that_its_holder_needs(monkeypatch):
-    with monkeypatch.context() as planted:
-        planted.setattr(holders, "Holder", lambda *fields: Holder(*fields[:4]))
-        runs = map(generated_sql.simulator().run, range(920_606, 922_606))
-        run = next(one for one in runs if "left to a timeout" in str(one.violation))
-    assert generated_sql.simulator().run(run.seed).violation is None
+def test_a_waiter_gives_up_the_connection_that_its_holder_needs():
+    bug = patch.object(holders, "Holder", lambda *fields: Holder(*fields[:4]))
+    simulator = generated_sql.simulator()
+    find_bug(bug, lambda number: simulator.run(920_606 + number), "left to a timeout")
 
 
 def test_a_flow_that_has_rewound_still_replaces_a_call_after_a_crash(shop):

@@ -7,7 +7,6 @@ import pytest
 from simulation.held_shop import CHARGE, held_shop, sleep_ms, write
 
 
-@pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("flow", ["start", "follow"])
 @pytest.mark.parametrize("ring", ["aba", "abca"])
 def test_one_flow_aborts_instead_of_all_taking_turns(ring, flow, shards):

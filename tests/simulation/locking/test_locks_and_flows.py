@@ -26,6 +26,7 @@ from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.workload import Signal
 from raytx.wire.messages import FlowWait
 from raytx.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
+from samples import sample
 from seeded.patching import Edit
 from simulation import generated
 from simulation.clean_runs import run_clean
@@ -42,7 +43,7 @@ from simulation.engine.processes.step_checks import StepChecks
     ],
 )
 def test_random_schedules_keep_every_guarantee(path: str, saga: str) -> None:
-    run_clean(Simulator(Workload(load_app(path), saga)), range(5))
+    run_clean(Simulator(Workload(load_app(path), saga)), sample(2, long=5))
 
 
 def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> None:

@@ -4,8 +4,6 @@ from datetime import timedelta
 from itertools import count
 from unittest.mock import patch
 
-import pytest
-
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from simulation.held_shop import (
     CHARGE,
@@ -13,18 +11,11 @@ from simulation.held_shop import (
     SLOW_CALL,
     Callee,
     gate,
-    held_shop,
     sleep_ms,
     together,
     unless_held,
     write,
 )
-
-
-@pytest.fixture(params=[1, 2])
-def shop(request):
-    with held_shop(request.param) as cluster:
-        yield cluster
 
 
 def test_a_cancelled_waiter_leaves_all_of_its_queues(shop):

@@ -24,8 +24,6 @@ from simulation.generated_sql import Tables
 from simulation.held_shop import Counters
 from simulation.programs import Op, Program
 
-SHARDS = pytest.mark.parametrize("shards", [1, 2])
-
 
 class Errand(BaseModel):
     """Each action is "sleep MS", "call MS", "charge", "SERVICE new" or "SERVICE ROW"."""
@@ -115,7 +113,6 @@ def buy(*later: str) -> tuple[str, ...]:
     return "orders new", "charge", *later
 
 
-@SHARDS
 def test_older_flows_wait_for_a_connection_while_a_line_moves(shards):
     with errands(shards, connections_max=4) as shop:
         for number in range(10):
@@ -127,7 +124,6 @@ def test_older_flows_wait_for_a_connection_while_a_line_moves(shards):
         assert shop.repeated_charges() == 0
 
 
-@SHARDS
 @pytest.mark.parametrize("wanted", ["orders b", "state b"])
 @pytest.mark.parametrize("popular", ["stock a", "state a"])
 def test_an_older_flow_waits_for_the_lock_of_a_buyer_in_a_moving_line(shards, wanted, popular):
@@ -141,7 +137,6 @@ def test_an_older_flow_waits_for_the_lock_of_a_buyer_in_a_moving_line(shards, wa
         assert shop.repeated_charges() == 0
 
 
-@SHARDS
 @pytest.mark.parametrize(
     "ring",
     [
@@ -160,7 +155,6 @@ def test_a_deadlock_over_locks_costs_one_charge_and_no_standstill(shards, ring):
         assert shop.repeated_charges() == 1
 
 
-@SHARDS
 def test_a_deadlock_is_seen_after_a_key_has_changed_hands(shards):
     with errands(shards) as shop:
         shop.order("state a", "orders new", "call 600")
@@ -170,7 +164,6 @@ def test_a_deadlock_is_seen_after_a_key_has_changed_hands(shards):
         assert shop.committed() == 3
 
 
-@SHARDS
 def test_a_deadlock_over_connections_costs_one_charge_and_no_standstill(shards):
     with errands(shards, connections_max=3) as shop:
         for first, second in [("orders", "stock"), ("stock", "orders")] * 3:
@@ -180,7 +173,6 @@ def test_a_deadlock_over_connections_costs_one_charge_and_no_standstill(shards):
         assert shop.repeated_charges() == 1
 
 
-@SHARDS
 @pytest.mark.parametrize("connections", [0, 3])
 def test_a_deadlock_that_no_shard_sees_ends_after_a_standstill(shards, connections):
     row = "new" if connections else "a"

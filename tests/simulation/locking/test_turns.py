@@ -25,6 +25,7 @@ from raytx import (
 from raytx.actors.runtime.turns.turns_runner import KeyQueues
 from raytx.orchestrator.core.commit import finishing
 from raytx.testing import given
+from samples import sample
 
 SECOND = timedelta(seconds=1)
 
@@ -194,7 +195,9 @@ async def renew_all(tx: Tx, job: Job) -> None:
     tx.start_all(renew, jobs, key="all")
 
 
-@pytest.mark.parametrize(("name", "shards"), [("step", 1), ("step", 3), ("subflow", 3)])
+@pytest.mark.parametrize(
+    ("name", "shards"), [("step", 1), ("subflow", 3), *sample([], long=[("step", 3)])]
+)
 def test_the_holder_gets_the_priority_of_a_caller_that_waits_for_it(name, shards) -> None:
     scenario = given(App(flows=[renew_all, renew]), shards=shards)
     scenario = scenario.submitted(renew_all, Job(name=name))

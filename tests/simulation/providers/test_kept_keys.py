@@ -7,6 +7,7 @@ from pydantic import BaseModel
 
 from raytx import App, Call, Flow, Service, Tx
 from raytx.testing import Simulator, Workload, given, provider_books
+from samples import sample
 
 
 class Rental(BaseModel):
@@ -47,7 +48,8 @@ app = App(flows=[rent])
 
 def test_random_schedules_pass():
     simulator = Simulator(Workload(app, flow="rent"))
-    assert [run.violation for run in map(simulator.run, range(8)) if run.violation] == []
+    seeds = range(sample(3, long=8))
+    assert [run.violation for run in map(simulator.run, seeds) if run.violation] == []
 
 
 @pytest.mark.parametrize("nth", [1, 2, 3])

@@ -16,9 +16,11 @@ from raytx.testing import Simulator, Workload
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.wire.messages import ActKind, Kind
+from samples import sample
+from simulation.seed_search import find_bug
 
 LOOK_EVERY_MS = 700
-SEEDS = range(20)
+SEEDS = range(sample(6, long=20))
 
 
 class Purchase(BaseModel):
@@ -128,6 +130,5 @@ def test_random_schedules_pass_if_the_refunds_are_resolved():
 
 
 def test_a_rollback_that_ignores_its_key_is_found(simulator):
-    with patch.object(KeyAges, "clock_of", return_value=NO_CLOCK):
-        violations = (run.violation for run in map(simulator.run, SEEDS) if run.violation)
-        assert "takes effect twice" in next(violations).text
+    bug = patch.object(KeyAges, "clock_of", return_value=NO_CLOCK)
+    assert "takes effect twice" in find_bug(bug, simulator.run).violation.text

@@ -24,6 +24,7 @@ from raytx import (
     WaitTimeout,
 )
 from raytx.testing import FinalState, Simulator, Workload, given, provider_books, sweep, with_fakes
+from simulation.short_forms import sampled_faults
 
 DAY = timedelta(days=1)
 SOON = timedelta(seconds=20)
@@ -295,7 +296,8 @@ def swept(run: Callable):
 
 
 def test_the_sweep_accepts_a_flow_that_a_refusal_parks() -> None:
-    report = swept(pay_and_book)
+    with sampled_faults():
+        report = swept(pay_and_book)
     assert report.violation is None
     assert report.outcomes["PARKED"]
 

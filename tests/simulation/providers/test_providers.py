@@ -16,10 +16,12 @@ from raytx.actors.runtime.steps import ledger
 from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
 from raytx.testing.simulation.observers.guarantees import Guarantee
+from samples import sample
 from simulation.checkout import app
 from simulation.seed_search import find_bug
+from simulation.short_forms import sampled_faults
 
-SEEDS = 30
+SEEDS = sample(12, long=30)
 
 
 def test_no_hold_remains_at_a_provider() -> None:
@@ -66,7 +68,8 @@ def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wro
 
 def test_no_crash_or_lost_message_leaves_a_hold() -> None:
     workload = Workload(app, "buy")
-    report = sweep(workload, Simulator(workload).books, pairs_max=0, refusing=[])
+    with sampled_faults():
+        report = sweep(workload, Simulator(workload).books, pairs_max=0, refusing=[])
     assert report.violation is None, report.violation
 
 
@@ -93,5 +96,5 @@ def test_no_sequence_of_events_leaves_an_authorization_behind() -> None:
 
 
 def test_the_services_keep_the_contract() -> None:
-    for report in check_app(replace(app, allow=["cards.unstable_key"]), cases=20):
+    for report in check_app(replace(app, allow=["cards.unstable_key"]), cases=sample(3, long=20)):
         assert report.ok, report

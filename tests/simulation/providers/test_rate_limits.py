@@ -30,6 +30,8 @@ from raytx.orchestrator.core.commit.parking import Parking
 from raytx.testing import Simulator, Workload, explore, given, provider_books
 from raytx.testing.simulation.sweeps.scripted_cluster import ScriptedCluster
 from raytx.wire.messages import Kind
+from samples import sample
+from simulation.seed_search import first_run
 
 HOUR_MS = 3_600_000
 
@@ -285,7 +287,7 @@ def test_an_attribute_of_the_apps_own_must_be_allowed_and_limits_nothing(own: ob
 
 def test_random_faults_raise_no_false_alarm_about_a_low_limit() -> None:
     workload = Workload(app_of(Gateway(RateLimit(1 / 3_600))), "woken")
-    assert explore(Simulator(workload), range(8)).violation is None
+    assert explore(Simulator(workload), range(sample(3, long=8))).violation is None
 
 
 def test_overlapping_calls_expose_a_lookup_before_the_charge() -> None:
@@ -294,8 +296,8 @@ def test_overlapping_calls_expose_a_lookup_before_the_charge() -> None:
     careless.provider("cards", "twice").expect("COMMITTED")
     with pytest.raises(AssertionError, match="/again' held, not captured"):
         careless.provider("cards", "overlap").run()
-    found = explore(Simulator(Workload(careless.app, "buy")), range(300))
-    assert "/again' held" in found.violation.violation.text
+    found = first_run(Simulator(Workload(careless.app, "buy")).run, lambda run: run.violation)
+    assert "/again' held" in found.violation.text
 
 
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ from raytx import (
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.testing import Simulator, Workload, given, provider_books
 from raytx.wire.messages import Kind
+from samples import sample
 
 SOON = timedelta(seconds=1)
 
@@ -132,4 +133,5 @@ def test_the_simulator_finds_a_prepare_that_wrongly_counts_as_unsent(monkeypatch
 @pytest.mark.parametrize("flow", ["book", "fall_back"])
 def test_random_schedules_pass(flow):
     simulator = Simulator(Workload(app, flow=flow))
-    assert [run.violation for run in map(simulator.run, range(10)) if run.violation] == []
+    seeds = range(sample(3, long=10))
+    assert [run.violation for run in map(simulator.run, seeds) if run.violation] == []

@@ -6,7 +6,10 @@ import pytest
 
 from raytx import App
 from raytx.testing import Simulator, Workload, check_app, explore, given
+from samples import sample
 from simulation.shop_with_providers import strict_shop
+
+SEEDS = sample(8, long=20)
 
 
 @pytest.fixture
@@ -16,9 +19,9 @@ def app() -> App:
 
 @pytest.mark.parametrize("saga", ["place_order", "return_items"])
 def test_no_schedule_leaves_money_held(app: App, saga: str) -> None:
-    found = explore(Simulator(Workload(app, saga)), range(20))
+    found = explore(Simulator(Workload(app, saga)), range(SEEDS))
     assert found.violation is None, found.violation
-    assert min(found.committed, found.aborted) > 5
+    assert min(found.committed, found.aborted) > SEEDS / 4
 
 
 def test_a_payment_whose_answer_is_late_is_undone(app: App) -> None:
@@ -29,5 +32,6 @@ def test_a_payment_whose_answer_is_late_is_undone(app: App) -> None:
 
 
 def test_the_services_keep_the_contract(app: App) -> None:
-    for report in check_app(app, services=["cards", "notification"], cases=20):
+    sizes = sample({"examples": 4, "cases": 3}, long={"cases": 20})
+    for report in check_app(app, services=["cards", "notification"], **sizes):
         assert report.ok, report

@@ -19,10 +19,11 @@ from raytx.admin.timeline.wording import for_people
 from raytx.cli.show import render
 from raytx.testing import Simulator, Workload
 from raytx.testing.simulation.fault_options import Options
+from samples import sample
 from simulation.checkout import Held, Purchase, Stock
 from simulation.engine.place import SimulatedPlace
 
-ORDERS = 200
+ORDERS = sample(40, long=200)
 FAULTS = Options(
     transactions=10,
     spread_ms=2_000,
@@ -135,9 +136,9 @@ def test_a_timeline_claims_nothing_that_the_provider_has_not_done():
     found = compared(lambda txn: BOOKS[txn], ORDERS)
     assert found.false_claims == []
     for state in ("COMMITTED", "ROLLED_BACK", "REFUSED", "UNANSWERED", "RESOLVED_BY_HAND"):
-        assert found.states[state] >= 5, found.states
+        assert found.states[state] >= ORDERS / 40, found.states
 
 
 def test_the_comparison_notices_each_kind_of_false_claim():
-    found = compared(lambda _: set(), 40)
+    found = compared(lambda _: set(), sample(20, long=40))
     assert {effect for effect, _ in found.false_claims} == set(CLAIMS)

@@ -28,6 +28,8 @@ from raytx import (
 )
 from raytx.testing import check_app, given, provider_books, with_fakes
 from raytx.testing.run_all import CheckPlan, run_all
+from samples import sample
+from simulation.short_forms import sampled_faults
 
 DAY = timedelta(days=1)
 PAST = datetime(2000, 1, 1, tzinfo=UTC)
@@ -241,8 +243,11 @@ def test_the_fixtures_leave_out_a_service_without_settings(raytx_connect):
 
 
 def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
+    parts = ("sweep", "simulator", *sample([], long=["contract"]))
     for flow, app in ("local", "small"), ("remote", "small_faked"):
-        results = run_all(CheckPlan(f"{__name__}:{flow}", f"{__name__}:{app}", seeds=5, pairs=0))
+        paths = f"{__name__}:{flow}", f"{__name__}:{app}"
+        with sampled_faults():
+            results = run_all(CheckPlan(*paths, seeds=sample(2, long=5), pairs=0, parts=parts))
         assert results.ok is True
         assert list(results.sweeps) == [flow]
     for check in (lambda: check_app(real), lambda: run_all(CheckPlan(f"{__name__}:small"))):

@@ -20,6 +20,7 @@ from simulation.box_office import (
     take_seat,
     with_timeout,
 )
+from simulation.short_forms import combinations
 
 ASLEEP = [take_seat("A"), sleep_s(900_000)]
 PARKED = [take_seat("A"), sleep_s(1), RAISING_CALL]
@@ -78,9 +79,11 @@ def directly_and_in_a_subflow(run):
     return run(in_subflow=False), run(in_subflow=True)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize(("cause", "cells"), table("causes").items())
-def test_when_an_order_aborts(cause, cells, kind):
+@pytest.mark.parametrize(
+    ("cause", "kind"), sorted({*combinations([*table("causes")], KINDS), *EXCEPTIONS})
+)
+def test_when_an_order_aborts(cause, kind):
+    cells = table("causes")[cause]
     actions, rival, fault = CAUSES[cause]
     # Locks last for up to 60 s.
     watch_s = 65 if "locks" in cause else 45
@@ -121,8 +124,7 @@ def test_how_long_locks_last(order):
     assert set(directly_and_in_a_subflow(run)) == {locked_at_most}
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("holder", [ASLEEP, PARKED, RUNNING])
+@pytest.mark.parametrize(("kind", "holder"), combinations(KINDS, [ASLEEP, PARKED, RUNNING]))
 def test_when_a_fallback_is_offered(holder, kind):
     def run(in_subflow):
         with box_office() as office:

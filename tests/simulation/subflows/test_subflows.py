@@ -5,7 +5,9 @@ from msgspec.structs import replace
 
 from diner import app, verdict
 from raytx.testing import Options, Simulator, Workload, given
+from raytx.testing.simulation.observers.reached import Reached
 from raytx.wire.records import Decision
+from samples import sample
 from simulation import subflow_orders
 from simulation.engine.checks.subflows import repeated_dos, wrong_undos
 from simulation.engine.observers.situations import Situation
@@ -62,5 +64,9 @@ def test_parents_that_fill_their_shard_do_not_keep_their_children_out():
 
 
 def test_generated_orders_break_no_guarantee():
-    for seed in range(40):
-        assert subflow_orders.simulator().run(seed).violation is None, seed
+    reached = Reached()
+    for seed in range(sample(3, long=40)):
+        run = subflow_orders.simulator().run(seed)
+        assert run.violation is None, seed
+        reached.add(run.reached)
+    assert reached.situations[Situation.SUBFLOW_DO]
