@@ -14,6 +14,7 @@ from raytx import Abort, App, Flow, StepError, Tx, WaitTimeout
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.workload import flows_of
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
 from simulation.generated import DAY_MS, VERDICT, Input, with_redrives
@@ -110,5 +111,6 @@ def simulator() -> Simulator:
 @cache
 def simulator_without_database() -> Simulator:
     """For orders that book nothing. With a database, a disaster always follows one of its votes."""
-    flows = [replace(flow, services=[app.by_service["carrier"]]) for flow in app.flows]
+    services = [app.by_service["carrier"]]
+    flows = [replace(flow, services=services) for flow in flows_of(app)]
     return Simulator(Purchases(App(flows=flows), "order"))
