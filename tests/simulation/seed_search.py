@@ -44,7 +44,9 @@ def pass_until(schedules: Schedules, has_occurred: Callable[[Run], object]) -> R
 
 def first_run(schedules: Schedules, is_wanted: Callable[[Run], object]) -> Run:
     """Try the running test's remembered seed, and then all others."""
-    test = os.environ["PYTEST_CURRENT_TEST"].removeprefix("tests/").removesuffix(" (call)")
+    running = os.environ["PYTEST_CURRENT_TEST"].removeprefix("tests/").removesuffix(" (call)")
+    # In a run with several processes, the test's id ends with the name of its group.
+    test, _, _ = running.partition("@tests/")
     first = sample(_first_seeds().get(test, 0), long=0)
     for seed in chain([first], (seed for seed in range(SEEDS_MAX) if seed != first)):
         run = schedules(seed)

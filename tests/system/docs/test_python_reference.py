@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import raytx
+import raytx.loadgen
 import raytx.serve
 import raytx.testing
 import raytx_web
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.xdist_group("site")
 
 PUBLIC = {
     f"{module.__name__}.{name}": getattr(module, name)
-    for module in (raytx, raytx.serve, raytx.testing, raytx_web)
+    for module in (raytx, raytx.loadgen, raytx.serve, raytx.testing, raytx_web)
     for name in module.__all__
 }
 INTERNAL = {

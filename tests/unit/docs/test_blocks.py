@@ -124,7 +124,7 @@ NOT_RUN = {
     "needs a PostgreSQL primary with a standby": ["target_session_attrs=standby"],
     "runs twenty failovers, which takes minutes": ["--failovers 10"],
     "installs packages, as release/slim_installation.py does": ["#subdirectory=slim"],
-    "installs and runs this test suite": ["pre-commit install", ".ci/run $("],
+    "installs and runs this test suite": ["pre-commit install"],
     "shows output, not commands": ["lost 412 decisions", "7.pdf", '"transaction.committed"'],
 }
 MANUAL_IMPORT = re.compile(r"^from (?:manual|manual_shell|sql_example) import", re.MULTILINE)
