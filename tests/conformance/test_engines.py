@@ -15,16 +15,18 @@ from conformance.service_rounds import run_service
 from needs import on_postgres
 from raytx.actors.runtime.steps.ledger import RowState
 from raytx.errors import DefiniteError
+from raytx.orchestrator.transaction_log.older_aborts import AbortCodes
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import ReadPosition
 from raytx.wire.log_messages import AppendStatus
 from seeded.patching import Edit
 
 SEEDS = int(os.environ.get("CONFORMANCE_SEEDS", "1"))
+SEEDS_OF = {"memory": range(4 * SEEDS), "sqlite": range(3 * SEEDS), "postgres": range(SEEDS)}
 RUNS = [
     on_postgres(name, seed) if name == "postgres" else (name, seed)
-    for name, share in (("memory", 4), ("sqlite", 3), ("postgres", 1))
-    for seed in range(share * SEEDS)
+    for name, seeds in SEEDS_OF.items()
+    for seed in seeds
 ]
 
 
@@ -103,12 +105,15 @@ BROKEN = [
 ]
 
 
-@pytest.mark.parametrize(("run", "where", "old", "new"), BROKEN)
+@pytest.mark.parametrize(
+    ("run", "where", "old", "new"),
+    [on_postgres(*one) if one[1].startswith("postgres.") else one for one in BROKEN],
+)
 def test_a_broken_engine_is_detected(engine, run, where, old, new) -> None:
     name = where.partition(".")[0]
 
     def run_as_above() -> None:
-        for seed in [seed for one, seed in RUNS if one == name]:
+        for seed in SEEDS_OF[name]:
             run(engine(name), seed)
 
     with Edit(f"raytx.storage.{where}", old, new).applied(), pytest.raises(AssertionError):
@@ -176,6 +181,8 @@ def log_calls(groups) -> dict[str, list[tuple]]:
         "with_open_parent": [([],), (ids,)],
         "with_forgotten_keys": [*zip(STEPS)],
         "bound_to": [(keys,)],
+        "committing_keys": [*zip(SAGAS)],
+        "older_aborts": [(AbortCodes(), "f" * 32, since_ms) for since_ms in times],
         "begun": [([],), (ids,)],
         **{name: [*zip(ids)] for name in ("all_acts", "attempts", "newest")},
         "lookup": [(rng.choice(ids), query) for query in [None, *queries]],

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import (
     App,
@@ -81,7 +82,7 @@ def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
     assert len(Operator(client).acts()) == 7
 
 
-@pytest.mark.parametrize("data", ["postgres"], indirect=True)
+@pytest.mark.parametrize("data", [on_postgres("postgres")], indirect=True)
 @pytest.mark.parametrize("others", [[], [BOB]], ids=["emptied", "shared"])
 def test_the_statistics_of_postgres_keep_no_sample(client, data, others) -> None:
     for email in (ANN, *others):

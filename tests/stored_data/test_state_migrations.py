@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from command_terms import changed
+from needs import on_postgres
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
 from raytx.actors.runtime.migrations import migrator
@@ -243,7 +244,7 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
     clinic.assert_audit_passes(place_at(used), app_with(CentsTill()))
 
 
-@pytest.mark.parametrize("data", ["postgres"], indirect=True)
+@pytest.mark.parametrize("data", [on_postgres("postgres")], indirect=True)
 def test_a_copy_to_another_engine_remembers_the_migrations(used, tmp_path) -> None:
     start(used, till_with(add_suffix)).close()
     copy = place_at(tmp_path / "copy")
