@@ -8,6 +8,7 @@ themselves; the others replace the exit function.
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 import subprocess
 import sys
@@ -49,6 +50,13 @@ from unit.telemetry.recorded_log import RecordedLog
 STUCK_MS = 60_000
 PAUSE_S = STUCK_MS / 1_000 / CHECKS
 SHORT = Settings(stuck_after_ms=1_000)
+
+
+@pytest.fixture(autouse=True)
+def small_heap() -> None:
+    """A starting actor collects garbage. After thousands of tests, that could outlast `SHORT`."""
+    gc.collect()
+    gc.freeze()
 
 
 class Ends:
