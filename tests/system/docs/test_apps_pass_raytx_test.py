@@ -57,7 +57,8 @@ from raytx.cli.main import cli
 from raytx.testing import run_all
 
 chunks = run_all._chunks
-run_all._chunks = lambda plan, results: islice(chunks(plan, results), 4 * len(results.tested))
+count = {sample(2, long=4)}
+run_all._chunks = lambda plan, results: islice(chunks(plan, results), count * len(results.tested))
 run_all._run_required = lambda plan, path, results: None
 run_all.CHUNK = 1
 run_all.check_app = partial(run_all.check_app, **{sample({"examples": 4, "cases": 4}, long={})})
@@ -75,7 +76,9 @@ def write_apps(folder):
 @pytest.mark.parametrize("app", APPS)
 def test_the_app_passes(app, tmp_path):
     write_apps(tmp_path)
-    ended = run_program(_COMMAND, "test", app, "--strict", "--workers=1", "--json", cwd=tmp_path)
+    # With seed 0, the food order's schedule has ten minutes of faults, which take a minute to run.
+    options = ["--strict", "--workers=1", "--json", f"--first-seed={sample(1, long=0)}"]
+    ended = run_program(_COMMAND, "test", app, *options, cwd=tmp_path)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     told = json.loads(ended.stdout)
     assert told["contracts"]

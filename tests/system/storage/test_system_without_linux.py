@@ -102,8 +102,8 @@ def test_the_travel_agency_the_commands_and_the_console_work(python) -> None:
 
 
 def test_the_airline_app_passes_raytx_test(python) -> None:
-    command = f"test trips:trip --seeds 5 --pairs 1 {sample('--seconds 1e-9', long='')}"
-    assert "simulator" in python("-m", "raytx.cli.main", *command.split())
+    options = sample("--only contract,simulator --seeds 2", long="--seeds 5 --pairs 1")
+    assert "simulator" in python("-m", "raytx.cli.main", "test", "trips:trip", *options.split())
 
 
 def test_a_deployment_on_ray_is_refused_at_once(python, tmp_path: Path) -> None:
